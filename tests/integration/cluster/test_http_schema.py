@@ -91,6 +91,11 @@ def test_operation_conforms_to_the_openapi_document(
             case.body = case.body if isinstance(case.body, dict) else {}
             case.media_type = "application/json"
             constrain_signal(case.body)
+        if name == "set_limit" and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
+            # A schema cannot express that exactly one value is required, or that a period has at most 366 days.
+            body = case.body if isinstance(case.body, dict) else {}
+            case.body = {"key": body.get("key"), "concurrency": body.get("concurrency", 1)}
+            case.media_type = "application/json"
         case.call_and_validate()
 
     try:

@@ -94,6 +94,12 @@ class Shop:
         self.admin.set_cron(name, EVERY_DAY, "wage", queue=queue)
         return name
 
+    def limit(self, queue: str) -> str:
+        """Create a limit that is named like the queue, because API keys match both with the same patterns."""
+        self.admin.set_limit(queue, rate="5/s")
+        self.admin.set_limit(queue, key="wage", rate="1/s")
+        return queue
+
     def new_key(self) -> str:
         return self.admin.create_key(self.name()).name
 
@@ -126,6 +132,7 @@ class Shop:
             [(queue.name, str(queue.settings)) for queue in admin.queues()],
             [(cron.name, cron.expression, cron.paused) for cron in admin.crons()],
             [(key.name, key.ended_at, key.old_secret_until) for key in admin.list_keys()],
+            [(limit.name, limit.value, limit.resumes_at) for limit in admin.limits()],
             sorted(worker.session for worker in admin.workers()),
             len(admin.jobs(limit=1_000)),
         )
@@ -192,6 +199,12 @@ ROWS: dict[str, Arguments] = {
     "set_queue": on_queue(max_length=900),
     "pause_queue": on_queue(reason="wage"),
     "resume_queue": on_queue(),
+    "list_limits": plain(),
+    "get_limit": on_object(Shop.limit, "name"),
+    "set_limit": on_object(Shop.limit, "name", rate="7/s"),
+    "unset_limit": on_object(Shop.limit, "name"),
+    "pause_limit": on_object(Shop.limit, "name", seconds=3600),
+    "resume_limit": on_object(Shop.limit, "name"),
     "get_scale": lambda _shop, queue: ({}, {"queue": [queue]}),
     "list_failures": plain(),
     "list_crons": plain(),
@@ -227,7 +240,7 @@ STREAMS = {"follow_task", "follow_events"}
 @pytest.fixture(scope="module")
 def shop(shared_sandbox: Sandbox) -> Shop:
     shop = Shop(shared_sandbox)
-    for make in (Shop.task, Shop.finished_task, Shop.group, Shop.job, Shop.cron, Shop.session):
+    for make in (Shop.task, Shop.finished_task, Shop.group, Shop.job, Shop.cron, Shop.limit, Shop.session):
         make(shop, HIDDEN)
     shop.admin.pause(HIDDEN, reason="wage")
     shop.admin.submit("pack", queue="shop")
@@ -306,7 +319,7 @@ def test_grpc_reveals_nothing_about_other_queues(shop: Shop) -> None:
 
 PAGES = (
     "/", "/queues", "/tasks", "/tasks?state=dead", "/tasks?tag=wage", "/jobs", "/failures", "/crons", "/workers", "/cluster",
-    "/queues/shop",
+    "/queues/shop", "/limits",
 )  # fmt: skip
 
 
@@ -321,6 +334,7 @@ def test_pages_reveal_nothing_about_other_queues(shop: Shop, role: str) -> None:
         f"/tasks/{shop.task(HIDDEN)}",
         f"/groups/{shop.group(HIDDEN)}",
         f"/queues/{HIDDEN}",
+        f"/limits/{HIDDEN}",
         f"/search?q={HIDDEN}",
     ):
         response = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
@@ -331,7 +345,7 @@ def test_pages_reveal_nothing_about_other_queues(shop: Shop, role: str) -> None:
 COMMANDS = (
     ("list",), ("list", "--tag", "wage"), ("queues",), ("workers",), ("cron",), ("jobs",), ("failures",), ("stats",), ("history",),
     ("doctor",), ("cluster-status",), ("queue-depth", "shop"), ("queues", "set", "salarie", "--max-length", "5"), ("cancel", "--queue", "salarie", "--yes"),
-    ("submit", "--type", "wag", "--queue", "shop"), ("workers", "drain", "wag"), ("cron", "show", "wag"),
+    ("submit", "--type", "wag", "--queue", "shop"), ("workers", "drain", "wag"), ("cron", "show", "wag"), ("limits",), ("limits", "show", "salarie"),
 )  # fmt: skip
 
 

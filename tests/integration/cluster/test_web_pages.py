@@ -29,7 +29,19 @@ from tq.protocol import messages as m
 BROWSER_FLAGS = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
 """Flags that stop the browser from making its own network requests."""
 HOSTILE = '<img src=x onerror="document.title=1"><script>document.title=2</script>'
-SCREENS = ["/", "/queues", "/tasks", "/durable", "/failures", "/crons", "/workers", "/cluster", "/keys", "/audit"]
+SCREENS = [
+    "/",
+    "/queues",
+    "/limits",
+    "/tasks",
+    "/durable",
+    "/failures",
+    "/crons",
+    "/workers",
+    "/cluster",
+    "/keys",
+    "/audit",
+]
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +114,12 @@ def test_long_names_keep_controls_in_the_viewport(browser: Any, sandbox: Sandbox
         client.pause(name, reason=name)
         client.create_key(name, queues=[name])
         web.request("PUT", f"/crons/{name}", {"expression": "@yearly", "task": {"type": name}})
+        client.set_limit(name, quota="999999999/d")
+        client.pause_limit(name, 3600, key=name)
+        client.submit(name, queue=name, limits=[(name, name, 1)])
         tasks = [
+            f"/limits/{name}",
+            f"/limits/{name}?key={name}",
             f"/queues/{name}",
             f"/tasks/{first}",
             f"/tasks/{after}",

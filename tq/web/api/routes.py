@@ -13,6 +13,7 @@ from tq.web.api import (
     durable_tasks,
     groups,
     jobs,
+    named_limits,
     promises,
     queues,
     sessions,
@@ -26,7 +27,19 @@ from tq.web.api.operations import collect_operations
 API_PREFIX: Final = "/api/v1"
 
 OPERATIONS: Final = collect_operations(
-    tasks, jobs, steps, task_stream, durable_tasks, promises, signals, groups, queues, cluster, crons, sessions
+    tasks,
+    jobs,
+    steps,
+    task_stream,
+    durable_tasks,
+    promises,
+    signals,
+    groups,
+    queues,
+    named_limits,
+    cluster,
+    crons,
+    sessions,
 )
 OPERATIONS_BY_NAME: Final = {operation.name: operation for operation in OPERATIONS}
 assert len(OPERATIONS_BY_NAME) == len(OPERATIONS), (

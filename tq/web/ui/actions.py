@@ -23,6 +23,7 @@ from tq.util.shell_quote import quote as shell_quote
 from tq.web.api import tasks
 from tq.web.api.http import read_form
 from tq.web.api.idempotency import deduplicate_form
+from tq.web.api.named_limits import ChangedLimit
 from tq.web.api.responses import loads
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.ui import promise_form, selection
@@ -59,6 +60,10 @@ ACTION_CONFIRMATIONS: Final = {
     "pause_queue": "Queue {} paused.",
     "resume_queue": "Queue {} resumed.",
     "set_queue": "Saved the settings of queue {}.",
+    "set_limit": "Saved the override of limit {}.",
+    "unset_limit": "Removed the override of limit {}.",
+    "pause_limit": "Limit {} paused.",
+    "resume_limit": "Limit {} resumed.",
     "revoke_key": "API key {} revoked.",
     "transfer_leadership": "{} is now the leader.",
 }
@@ -157,6 +162,8 @@ async def run_action(page: PageRequest) -> Response:
         return page.site.redirect_with_error(back, capitalize_first(error.message))
     if operation.name == "purge_task":  # The purged task's page no longer exists.
         back = "/tasks"
+    if isinstance(result, ChangedLimit) and result.limit is None:
+        back = "/limits"
     if operation.name == "run_task_again":
         back = f"/tasks/{result.id}"
     return page.site.redirect_with_flash(back, flash)
@@ -238,6 +245,11 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return "Submitted the schedule's task."
     if isinstance(result, tasks.State):
         return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
+    if isinstance(result, ChangedLimit):
+        name, key = form["name"][0], form.get("key", [""])[0]
+        if operation == "unset_limit" and not key and (result.limit is None or result.limit.kind is None):
+            return f"Limit {name} deleted."
+        return ACTION_CONFIRMATIONS[operation].format(f"{name} (key {key})" if key else name)
     # The confirmation may mention what was changed. Different forms have that in different fields.
     subject = form.get("name") or form.get("key") or form.get("to") or [""]
     return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])

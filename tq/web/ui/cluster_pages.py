@@ -24,7 +24,7 @@ from tq.web.ui.health_summary import (
     select_top_problems,
     summarize_health,
 )
-from tq.web.ui.parameters import get_int_parameter, paginate
+from tq.web.ui.parameters import get_int_parameter, get_path_name, paginate
 from tq.web.ui.site import PageRequest, may_run
 from tq.web.ui.suggestions import suggest_first_submission
 
@@ -95,10 +95,7 @@ async def show_queues(page: PageRequest) -> Response:
 async def show_queue(page: PageRequest) -> Response:
     """Render a queue's page, with its activity, settings and problems. An unknown queue is shown as empty."""
     request, client = page.request, page.context.client
-    name = request.path_params["name"]
-    # A name that contains a slash cannot be part of the path. The path then has "~", and the query has the name.
-    if name == "~":
-        name = request.query_params.get("name", "")
+    name = get_path_name(request)
     is_day = activity.needs_day_history(request.query_params)
     existing, workers, history, status = await gather(
         lambda: queues.find_queue(page.context, name),

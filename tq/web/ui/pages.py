@@ -20,6 +20,7 @@ from tq.web.ui.actions import (
     send_signal,
 )
 from tq.web.ui.cluster_pages import show_cluster, show_overview, show_queue, show_queues, show_schedules, show_workers
+from tq.web.ui.limit_pages import show_limit, show_limits
 from tq.web.ui.resubmit import resubmit_task
 from tq.web.ui.site import PageHandler, Site
 from tq.web.ui.task_pages import (
@@ -41,6 +42,8 @@ def build_routes(site: Site) -> list[Route]:
         "/": show_overview,
         "/queues": show_queues,
         "/queues/{name}": show_queue,
+        "/limits": show_limits,
+        "/limits/{name}": show_limit,
         "/tasks": show_tasks,
         "/tasks/{id}": show_task,
         "/durable": show_durable_tasks,

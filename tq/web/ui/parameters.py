@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 from starlette.requests import Request
 
+from tq.web.api.operations import NAME_PLACEHOLDER
 from tq.web.api.schemas import Number
 from tq.web.ui.site import PageRequest
 
@@ -26,6 +27,12 @@ def paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str
         skip = 0
     shown = rows[skip : skip + ROWS_SHOWN]
     return shown, {"skip": skip, "end": skip + len(shown), "total": len(rows)}
+
+
+def get_path_name(request: Request) -> str:
+    """Return the ``name`` in a page's path. A name that contains a slash is in the query instead."""
+    name: str = request.path_params["name"]
+    return request.query_params.get("name", "") if name == NAME_PLACEHOLDER else name
 
 
 def get_int_parameter(request: Request, name: str) -> int:

@@ -108,6 +108,7 @@ class Renderer:
             root=root,
             static=lambda name: f"{root}/static/{name}?{versions[name]}",
             queue_url=self.queue_url,
+            limit_url=self.limit_url,
             tasks_url=self.tasks_url,
             celery_url=self.celery_url,
             problem_url=self.problem_url,
@@ -163,6 +164,13 @@ class Renderer:
         if "/" in name or self.root == "/queues":
             return f"{self.root}/queues/~?{urlencode({'name': name})}"
         return f"{self.root}/queues/{quote(name, safe='')}"
+
+    def limit_url(self, name: str, key: str | None = None) -> str:
+        """Return the URL of the page of a named limit, or of one key. Names are escaped as in ``queue_url``."""
+        query = {} if key is None else {"key": key}
+        if "/" in name or name in ("~", ".", "..") or self.root == "/limits":
+            name, query = "~", {"name": name, **query}
+        return f"{self.root}/limits/{quote(name, safe='')}" + (f"?{urlencode(query)}" if query else "")
 
     def tasks_url(self, **filters: Any) -> str:
         return f"{self.root}/tasks?{urlencode(filters)}"
@@ -300,6 +308,7 @@ AUDIT_ACTIONS: Final = {
     "cron.run": "ran schedule", "key.create": "created API key", "key.revoke": "revoked API key", "key.rotate": "rotated API key", "tasks.cancel": "cancelled tasks",
     "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
     "cluster.replace": "replaced node", "tasks.resolve": "resolved paused tasks", "tasks.signal": "sent signal",
+    "limit.set": "overrode limit", "limit.unset": "unset limit", "limit.pause": "paused limit", "limit.resume": "resumed limit",
 }  # fmt: skip
 
 
@@ -319,15 +328,17 @@ def describe_audit_details(change: Change) -> str:
     Empty values and those that the action's description already implies are omitted. A value is labelled with its name
     unless its meaning follows from the action.
     """
-    details = []
+    details, is_of_limit = [], change.what.startswith("limit.")
     for name, value in change.facts.items():
         # The action already reads "paused" or "resumed", and an API key's name makes its ID redundant.
-        is_redundant = name == "paused" or (name == "key" and "name" in change.facts)
+        is_redundant = name == "paused" or (name == "key" and "name" in change.facts and not is_of_limit)
         if value in (None, "", []) or is_redundant:
             continue
         text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
         if name in ("tasks", "rejected"):  # These are counts, as in "3 tasks".
             details.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
+        elif is_of_limit and name == "duration_ms":
+            details.append(f"for {format_rough_duration(value / 1000)}")
         elif value is True:  # A flag needs only its name.
             details.append(name)
         elif name in UNLABELED_DETAILS and not change.what.startswith("tasks."):
@@ -403,6 +414,7 @@ def format_form_value(value: Any) -> str:
 def build_cli_command(operation: str, fields: Mapping[str, Any]) -> str:
     """Return the CLI command that is equivalent to an operation. Parameters without a value appear as an ellipsis."""
     quoted_fields = {name: shell_quote(str(value)) for name, value in fields.items()}
-    return OPERATIONS_BY_NAME[operation].command.format_map(
-        {**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **quoted_fields}
-    )
+    command = OPERATIONS_BY_NAME[operation].command
+    if "key" in fields and "{key}" not in command:  # The key of a limit is optional, so commands do not list it.
+        command += " --key {key}"
+    return command.format_map({**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **quoted_fields})

@@ -37,6 +37,7 @@ STATIC_HEADERS: Final = {"Cache-Control": "public, max-age=31536000, immutable",
 NAV: Final = (
     ("/", "Overview"),
     ("/queues", "Queues"),
+    ("/limits", "Limits"),
     ("/tasks", "Tasks"),
     ("/durable", "Durable tasks"),
     ("/failures", "Failures"),

@@ -113,6 +113,7 @@ async def show_task(page: PageRequest) -> Response:
         explanation=strip_state(task.state, facts.get("summary") or legacy_text.read_summary(explanation.why)),
         payload_text=get_editable_payload(task),
         suggestions=suggest_actions(facts, workers),
+        limit_wait=facts.get("limit", {}),
         steps=step_table,
         promise_form=promise_form.build_form(task),
         is_undone=facts.get("is_undone", False),
