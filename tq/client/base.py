@@ -15,8 +15,9 @@ from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, NoReturn, Self, SupportsIndex
 
 from tq import limits
+from tq.client.calls import Subscription
 from tq.client.clock import SteadyClock
-from tq.client.core import ClientCore, Subscription
+from tq.client.core import ClientCore
 from tq.client.filters import EventFilters, encode_event_filters
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.middleware import ClientMiddleware, MiddlewareChain

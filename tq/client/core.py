@@ -60,12 +60,20 @@ from typing import Any, Final
 
 import attrs
 
-from tq.client.requests import Connection, encode_request
+from tq.client.calls import (
+    OUTCOME_UNKNOWN_ADVICE,
+    READ_POLLS,
+    Call,
+    RequestFactory,
+    Subscription,
+    client_closed_error,
+    encode_call,
+    has_grants,
+)
+from tq.client.requests import Connection
 from tq.errors import (
     BrokerUnavailable,
-    InvalidRequest,
     NotLeader,
-    PayloadTooLarge,
     RateLimited,
     TqError,
     Unauthenticated,
@@ -83,7 +91,6 @@ from tq.protocol.addresses import (
     format_address,
 )
 from tq.protocol.cluster_pin import NO_CLUSTER, WrongBroker
-from tq.protocol.event_filter import EventFilter
 from tq.protocol.peer import (
     CONNECT_TIMEOUT_MS,
     HELLO_REPLY_TIMEOUT_MS,
@@ -104,20 +111,13 @@ IN_FLIGHT_MAX: Final = 1_000  # Below the broker's limit, because abandoned call
 RETRY_MS_DEFAULT: Final = 100  # The delay before resending a request if the broker suggested none.
 DRAIN_MS: Final = 1_000
 CLAIM_RECALL_MS: Final = 200  # How long a move waits for a claim to be answered, before it asks for the reply.
-READ_POLLS: Final = (m.WaitTask, m.PeekSignal, m.ReadStream, m.Hear, m.ReadNotes)  # Long polls that change nothing.
 MULTI_BROKER_SILENCE_MS: Final = 400  # The tolerated silence of a broker if there are other addresses.
 MULTI_BROKER_CONNECT_MS: Final = 1_000  # The connect and HELLO timeout while untried addresses remain.
 # How long a broker may lack a leader before the client tries another. Most elections are shorter.
 LEADERLESS_SWITCH_MS: Final = 1_500
 OVERDUE_GRACE_MS: Final = 1_000  # How long after its deadline a call is dropped if its caller did not give it up.
-OUTCOME_UNKNOWN_ADVICE: Final = (
-    ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
-)
 ORDINAL_LAST: Final = (1 << 31) - 1
 EVENT_INDEX, EVENT_ORDINAL = range(2)  # Positions in an event row.
-
-RequestFactory = Callable[[int], m.Message]
-"""Builds a call's request for a request ID. It is called again each time the request is resent."""
 
 
 class State(enum.Enum):
@@ -131,68 +131,6 @@ class State(enum.Enum):
     MOVING = "moving"  # New requests wait, because the client is about to move to the leader.
     LEAVING = "leaving"  # The connection is open but takes no new requests.
     CLOSED = "closed"
-
-
-class Call:
-    """One request that a caller is waiting for. Once ``done`` is true, either ``reply`` or ``error`` is set."""
-
-    __slots__ = (
-        "deadline_ms",
-        "done",
-        "error",
-        "frame",
-        "is_abandoned",
-        "last_rejection",
-        "make_request",
-        "number",
-        "rejected_on",
-        "rejected_since_ms",
-        "reply",
-        "reply_type",
-        "sent",
-        "started_ms",
-        "subscription",
-        "waiter",
-    )  # fmt: skip
-
-    def __init__(
-        self, number: int, make_request: RequestFactory, started_ms: int, deadline_ms: int | None, waiter: Any
-    ) -> None:
-        self.number = number
-        self.make_request = make_request
-        self.started_ms = started_ms
-        self.deadline_ms = deadline_ms
-        # The lock or event on which the caller sleeps, or None.
-        self.waiter = waiter
-        self.subscription: Subscription | None = None  # The subscription that this call opens.
-        self.frame: bytes | None = None  # The encoded request, until it is sent.
-        self.reply_type = 0  # The message type of the expected reply.
-        self.done = False
-        # Whether the broker was asked to release the tasks in a reply that the caller never took.
-        self.is_abandoned = False
-        self.sent = False  # Whether the request was ever written to a connection.
-        self.reply: Any = None
-        self.error: TqError | None = None
-        self.last_rejection: TqError | None = None  # The last retryable rejection.
-        self.rejected_on: Connection | None = None  # The connection that has been rejecting the call.
-        self.rejected_since_ms = 0
-
-
-@attrs.define(eq=False)
-class Subscription:
-    """An event subscription, which resumes after the last received event (``position``) when the client reconnects.
-
-    ``sink`` receives lists of event rows, or the error that ends the subscription.
-    """
-
-    id: bytes | None
-    position: tuple[int, int] | None
-    sink: Callable[[list[list[Any]] | TqError], None]
-    complete: bool = True  # Whether no events have been missed.
-    # The filter for the broker. Old brokers ignore it, so the sink may get other events.
-    event_filter: EventFilter | None = None
-    call: Call | None = None  # The latest Subscribe call.
-    rid: int | None = None  # The request ID of the active Subscribe on the current connection.
 
 
 @attrs.frozen
@@ -300,7 +238,7 @@ class ClientCore:
         This method is thread-safe and reentrant.
         """
         call = Call(next(self._call_numbers), make_request, self._clock.monotonic_ms(), deadline_ms, waiter)
-        _encode_call(call)
+        encode_call(call)
         call.done = call.error is not None
         return call
 
@@ -861,7 +799,7 @@ class ClientCore:
         assert self._connection is not None
         # The encoded request is discarded when it is sent, so a resend must encode it again.
         if call.frame is None:
-            _encode_call(call, waited_ms=self._clock.monotonic_ms() - call.started_ms)
+            encode_call(call, waited_ms=self._clock.monotonic_ms() - call.started_ms)
         frame, call.frame = call.frame, None
         if frame is None:
             self._finish(call, error=call.error)
@@ -1079,30 +1017,3 @@ class ClientCore:
 def _retry_delay_ms(error: TqError) -> int:
     """Return the delay that the error suggests, or the default."""
     return RETRY_MS_DEFAULT if error.retry_after is None else round(error.retry_after * 1000)
-
-
-def _encode_call(call: Call, waited_ms: int = 0) -> None:
-    """Set the call's frame and reply type, or set its error if the request is invalid.
-
-    A long poll that is sent again waits ``waited_ms`` less, so that its reply still arrives before the call's deadline.
-    """
-    try:
-        request = call.make_request(to_request_id(call.number))
-        if waited_ms and isinstance(request, (*READ_POLLS, m.ClaimTask)):
-            request = attrs.evolve(request, wait_ms=max(0, request.wait_ms - waited_ms))
-        call.reply_type, call.frame = encode_request(request)
-    except (InvalidRequest, PayloadTooLarge) as error:
-        call.error = error
-
-
-def has_grants(call: Call) -> bool:
-    """Return whether the call's reply leases tasks to a worker."""
-    return isinstance(call.reply, m.ClaimReply) and bool(call.reply.grants)
-
-
-def client_closed_error(call: Call | None = None) -> BrokerUnavailable:
-    """Return the error for a call on a closed client, noting whether the request may have been applied."""
-    is_sent = call is not None and call.sent
-    return BrokerUnavailable(
-        "this client is closed" + (OUTCOME_UNKNOWN_ADVICE if is_sent else ""), detail={"sent": is_sent}
-    )

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from tq.client.core import Call, RequestFactory, Subscription
+from tq.client.calls import Call, RequestFactory, Subscription
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
 

@@ -13,7 +13,8 @@ from typing import Any, Self, Unpack
 import anyio.lowlevel
 
 from tq.client.async_client import AsyncClient, AsyncEvents
-from tq.client.core import Call, ClientCore, RequestFactory, Subscription
+from tq.client.calls import Call, RequestFactory, Subscription
+from tq.client.core import ClientCore
 from tq.client.effects import Effect, Operation, T
 from tq.client.filters import EventFilters
 from tq.client.ids import TaskId

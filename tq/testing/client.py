@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 import attrs
 
 from tq.client.blocking_warning import is_in_async_handler
-from tq.client.core import Call, ClientCore, Close, Connect, RequestFactory, Subscription, Wait
+from tq.client.calls import Call, RequestFactory, Subscription
+from tq.client.core import ClientCore, Close, Connect, Wait
 from tq.client.effects import Effect, Operation, T
 from tq.client.filters import EventFilters
 from tq.client.ids import TaskId

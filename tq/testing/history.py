@@ -13,7 +13,7 @@ from typing import Any
 
 import attrs
 
-from tq.client.core import Call, RequestFactory
+from tq.client.calls import Call, RequestFactory
 from tq.client.models import state_name
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, Unsupported
 from tq.model.enums import (

@@ -30,10 +30,11 @@ from tq.testing.trio_loop import TrioLoop
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import running_as_worker
-from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
+from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.resources import create_resources, plan_resources
+from tq.worker.settings import WorkerSettings
 
 DRAIN_S: Final = 30.0
 CLOSE_TIMEOUT_S: Final = 60.0

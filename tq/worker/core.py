@@ -4,21 +4,7 @@ The driver reports each event (a connection opened or closed, a message, a finis
 ``step``. That returns the messages to send, and leaves commands for the executors in ``attempts``. ``wake_ms`` returns
 when to call ``step`` again if nothing happens. The clock is injected.
 
-Claims:
-- One numbered claim is in flight at a time, for as many tasks as there are free slots. The broker holds it until tasks
-  are ready. If the connection is lost first, the claim is repeated with the same number, which returns any grants that
-  the worker missed.
-- While tasks are short, a claim asks for extra tasks to prefetch. A claim that was filled completely suggests that more
-  tasks are ready, so the next one neither waits for a free slot nor waits at the broker.
-- While heartbeats cannot reach a broker, any new lease would expire and count as a crash of its task. The worker
-  therefore makes no new claim, recalls the waiting one, and releases the grants that still arrive.
-
-Outcomes:
-- Outcomes are sent in batches, ahead of the claim, so that one log entry contains both. While tasks are prefetched,
-  outcomes linger for ``REPORT_LINGER_MS``. Callers of those tasks are queued behind others anyway, and a message costs
-  the broker several times as much as an outcome.
-- A rejection affects only the item that caused it. After a full disk, the outcome waits and keeps its lease until there
-  is space. An internal broker error may be temporary, so the attempt fails only after several tries.
+``session/claims.py`` decides when to ask for tasks, and ``session/reports.py`` sends their outcomes.
 
 Sessions:
 - A permanent rejection stops a worker that has never had a session, because its configuration is wrong. A worker that
@@ -32,23 +18,15 @@ Moves:
 - A worker moves from a follower to the leader in place of sending its next claim, so no claim is in flight. A claim
   that is waiting at the broker is recalled first. A worker without a free slot stays until it has one, because the
   broker pushes cancellations on the connection of the latest claim.
-
-Rejected alternatives:
-- A claim for each freed slot would cost a disk sync per task.
-- Replacing the waiting claim whenever a slot is freed could get both claims granted, and the worker would hold more
-  tasks than it can run.
-- A message for each outcome would triple the work at both ends.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, TypeVar
-
-import attrs
 
 from tq import limits
 from tq.errors import (
@@ -62,29 +40,28 @@ from tq.errors import (
     Unsupported,
     from_wire,
 )
-from tq.model.enums import FAIL, Feature
+from tq.model.enums import Feature
 from tq.protocol import messages as m
-from tq.protocol.grants import decode_grants
-from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, estimate_size
-from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, build_claim_recall, to_request_id
+from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
+from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import replace_rejected_outcome
 from tq.worker.attempts.prefetch import PrefetchQueue
 from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.handlers import Handlers
 from tq.worker.session.backlog import BacklogProbe
+from tq.worker.session.claims import Claimer
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
+from tq.worker.session.reports import REPORT_LINGER_MS, OutcomeReporter
 from tq.worker.session.retransmit import RetransmitQueue
 from tq.worker.session.schedules import ScheduleDeclarer
+from tq.worker.settings import WorkerSettings
 
 BACKOFF_MS_MIN: Final = 50  # After a retryable error.
 INTERNAL_ERROR_BACKOFF_MS: Final = 1_000
 REJECTED_BACKOFF_MS: Final = 2_000  # After a rejection that an operator has to fix.
 INTERNAL_ERRORS_MAX: Final = 5  # For one outcome or checkpoint.
-REJECTED_BYTES_MAX: Final = 64 * limits.MIB  # Claims pause while rejected outcomes exceed this size.
-EMPTY_CLAIM_BACKOFF_MS_MAX: Final = 100  # Between claims that immediately return nothing.
 MULTI_BROKER_SILENCE_MS: Final = 1_000  # Ping this soon if there is another broker to switch to.
 STALL_MS: Final = 1_000  # A step that is this late means that the worker itself was stalled.
 FOREVER_MS: Final = limits.DURATION_MS_MAX
@@ -94,16 +71,13 @@ DURABLE_FEATURE: Final = "durable"
 LIMITS_FEATURE: Final = "limits"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
-REPORT_LINGER_MS: Final = 5
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
-CLAIM_RECALL_MS: Final = 1_000  # A claim that is this old is waiting for tasks, so a move recalls it.
 CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 
 # Log events that the driver writes as warnings.
 INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
-UNREPORTABLE_EVENT: Final = "could not report an outcome, the task's lease will expire"
 
 LIMITS_UNSUPPORTED: Final = (
     "cannot declare the app's limits: the cluster does not support named limits yet. Upgrade every node. "
@@ -122,49 +96,12 @@ class WorkerState(enum.Enum):
     STOPPED = "over"
 
 
-@attrs.frozen
-class WorkerSettings:
-    """The configuration that a worker registers with and claims tasks by."""
-
-    name: str
-    queues: list[str]
-    concurrency: int
-    drain_ms: int
-    info: dict[str, Any]
-    has_multiple_brokers: bool = False  # An unresponsive broker can be replaced by another.
-    explicit_queues: tuple[str, ...] = ()  # From ``--queues``, so they may be misspelled.
-    app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
-    crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
-    declared_limits: Sequence[list[str]] = ()  # The name, kind and value of each of the app's named limits.
-    prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
-    has_registered_before: bool = False  # Before the worker restarted itself.
-    blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.
-
-
-@attrs.define
-class PendingClaim:
-    """A claim that has not been answered. ``rid`` is None while it needs to be sent or resent."""
-
-    seq: int
-    max_n: int
-    slots: int  # How many of the ``max_n`` tasks can start immediately.
-    rid: int | None = None
-    sent_ms: int = 0
-    is_recalled: bool = False  # The broker was asked to respond now.
-
-    @property
-    def is_prefetching(self) -> bool:
-        """Whether the claim asks for more tasks (``max_n``) than the worker has free slots."""
-        return self.max_n > self.slots
-
-
 class WorkerCore:
     """The I/O-free state machine of a worker, which decides what to send to the broker and which handlers to run."""
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
         self._supports_limits = False  # Whether the cluster supported named limits when the worker last connected.
-        self._asks_for_waits = False  # Whether claims ask how long their tasks have waited.
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
         self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
@@ -173,8 +110,6 @@ class WorkerCore:
         self.failure: TqError | None = None  # The error that stopped the worker.
         self.leader_hint: str | None = None  # The leader's address, as reported by another broker.
         self.is_moving = False  # Whether the worker is leaving the current connection in order to move to the leader.
-        self.can_renew_leases = True  # False from `on_heartbeats_unavailable` until the next heartbeat reply.
-        self.is_claiming_paused = False  # Set by a worker that is waiting for its tasks in order to restart.
         self.success_count = 0  # Successful replies. The driver resets its backoff when this grows.
         self.log_events: list[tuple[str, dict[str, Any]]] = []  # (event, fields) for the driver to log.
         self.settings = settings
@@ -185,18 +120,12 @@ class WorkerCore:
         self._connected_ms = 0
         self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
         self._is_disconnect_requested = False  # Whether the core has asked the driver to close the current connection.
-        self._wants_to_move = False
         self._next_rid = map(to_request_id, count()).__next__
         self._next_session_id = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
         self._register_rid: int | None = None
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
         self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
-        self._claim_seq = 0
-        self._claim: PendingClaim | None = None
-        self._was_claim_full = False  # The last claim received as many tasks as it asked for.
-        self._empty_claims = 0  # Consecutive claims that immediately returned nothing.
-        self._claim_after_ms = 0  # No new claim is sent before this time, after claims came back empty.
         self._backoff_until_ms = 0  # No request at all is sent before this time, after an error.
         # The outcomes that the broker has not acknowledged yet.
         self._reports: RetransmitQueue[OutcomeItem] = RetransmitQueue(estimate_size, limits.BATCH_TASKS_MAX)
@@ -205,6 +134,18 @@ class WorkerCore:
         self.attempts = AttemptTracker(
             handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
         )  # fmt: skip
+        self.claimer = Claimer(
+            settings.concurrency,
+            self.attempts,
+            self.prefetch,
+            self.side_channel,
+            self._reports,
+            clock,
+            random,
+            self._next_rid,
+            self._start_move,
+        )
+        self._reporter = OutcomeReporter(self._reports, self.attempts, self.statistics, self._next_rid, self._log_event)
         # Asks the broker whether tasks are queued while all slots are in use.
         self._backlog = self.side_channel.backlog = BacklogProbe(
             clock, settings.queues, lambda: len(self.attempts.running) >= settings.concurrency
@@ -237,7 +178,7 @@ class WorkerCore:
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._supports_limits = LIMITS_FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
-        self._asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
+        self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
         # This is set again if a durable task still has to be postponed because the brokers are too old.
         self.attempts.is_waiting_for_upgrade = False
         self._connected_ms = now_ms
@@ -245,10 +186,9 @@ class WorkerCore:
 
     def on_disconnected(self) -> None:
         """Handle a lost connection. Requests that were in flight are sent again on the next one."""
-        self._is_connected = self._wants_to_move = False
+        self._is_connected = False
         self._register_rid = self._deregister_rid = None
-        if self._claim is not None:
-            self._claim.rid = None
+        self.claimer.on_disconnected()
         self._reports.on_disconnected()
         for queue in self.side_channel.queues:
             queue.on_disconnected()
@@ -256,7 +196,10 @@ class WorkerCore:
 
     def move(self) -> None:
         """Leave the current connection before the next claim, because the driver has found the leader elsewhere."""
-        self._wants_to_move = True
+        self.claimer.wants_to_move = True
+
+    def _start_move(self, now_ms: int) -> None:
+        self.is_moving, self._goaway_deadline_ms = True, now_ms + GOAWAY_GRACE_MS
 
     @property
     def has_registered(self) -> bool:
@@ -277,9 +220,11 @@ class WorkerCore:
         self._keepalive.on_received(now_ms)
         kind = message.__class__
         if kind is m.ClaimReply:
-            self._on_claim_reply(message)  # type: ignore[arg-type]
+            self.success_count += 1
+            self.claimer.on_reply(message, is_running=self.state is WorkerState.RUNNING)  # type: ignore[arg-type]
         elif kind is m.ResultReply:
-            self._on_result_reply(message)  # type: ignore[arg-type]
+            self.success_count += 1
+            self._reporter.on_reply(message)  # type: ignore[arg-type]
         elif isinstance(message, m.CheckpointReply):
             self.side_channel.on_checkpoint_reply(message.rid, message.items)
         elif isinstance(message, m.RememberReply):  # The response to a write of step records.
@@ -345,7 +290,7 @@ class WorkerCore:
         messages: list[m.Message] = []
         claims: list[m.Message] = []
         if self.session is not None and self.state is WorkerState.RUNNING:
-            self._add_claim(claims, now_ms)
+            self.claimer.add_request(claims, self.session, now_ms)
             # Ask the broker whether tasks are queued while all of this worker's slots are in use.
             if self._backlog.is_wanted:
                 messages.append(self._backlog.create_request(self._next_rid()))
@@ -353,7 +298,8 @@ class WorkerCore:
         if self._reports.has_unsent:
             # While prefetched tasks remain, more outcomes will follow soon. Wait for them, unless a claim is being sent
             # anyway.
-            self._add_reports(messages, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)
+            linger_ms = REPORT_LINGER_MS if len(self.prefetch) and not claims else 0
+            self._reporter.add_requests(messages, self.session or self._next_session_id, now_ms, linger_ms)
         if side_channel.is_busy and self.session is not None:
             messages += side_channel.take_messages(self._next_rid, self.session, now_ms)
         if self.session is not None:
@@ -390,9 +336,9 @@ class WorkerCore:
                 due_times_ms.append(self._backoff_until_ms)
             else:
                 due_times_ms.append(self._keepalive.next_deadline_ms())
-                if self._claim_after_ms > now_ms:
-                    due_times_ms.append(self._claim_after_ms)
-                if (recall_ms := self._recall_claim_ms()) is not None:
+                if self.claimer.backoff_until_ms > now_ms:
+                    due_times_ms.append(self.claimer.backoff_until_ms)
+                if (recall_ms := self.claimer.recall_ms()) is not None and self.state is WorkerState.RUNNING:
                     due_times_ms.append(recall_ms)
                 reports_ms = self._reports.wake_ms()
                 if reports_ms is not None:
@@ -435,74 +381,6 @@ class WorkerCore:
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
-
-    def _add_claim(self, messages: list[m.Message], now_ms: int) -> None:
-        """Append a request for tasks (a claim) if there is capacity, or resend the unanswered claim if necessary.
-
-        Only one claim is outstanding at a time. It asks for one task per free slot, plus tasks to prefetch. No new
-        claim is made during a backoff, or while too many rejected outcomes await a retry. The broker holds a claim
-        until tasks are ready only if the worker has a free slot.
-        """
-        claim = self._claim
-        if claim is None:
-            if now_ms < self._claim_after_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
-                return
-            if not self._may_claim:
-                return
-            lease_capacity = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
-            free_slots = min(self.settings.concurrency - len(self.attempts.running), lease_capacity)
-            prefetch_count = 0
-            # Without a free slot, prefetch only if the last claim was filled, which suggests that more tasks are ready.
-            if self.attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):
-                prefetch_count = min(self.prefetch.capacity(now_ms), lease_capacity - free_slots)
-            if free_slots + prefetch_count <= 0:
-                return
-            if self._wants_to_move:
-                self.is_moving, self._goaway_deadline_ms = True, now_ms + GOAWAY_GRACE_MS
-                return
-            self._claim_seq += 1
-            claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
-        elif claim.rid is not None:  # The claim is in flight.
-            if (recall_ms := self._recall_claim_ms()) is not None and now_ms >= recall_ms:
-                assert self.session is not None
-                claim.is_recalled = True
-                messages.append(build_claim_recall(self._next_rid(), claim.rid, self.session))
-            return
-        claim.rid = self._next_rid()
-        claim.sent_ms, claim.is_recalled = now_ms, False
-        assert self.session is not None
-        # This claim is being resent, and the current broker cannot prefetch. Ask only for the tasks that can start now,
-        # and for at least one.
-        if claim.is_prefetching and not self.attempts.supports_prefetch:
-            claim.max_n = claim.slots = max(1, claim.slots)
-        wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
-        slots = claim.slots if claim.is_prefetching else None  # None means that every claimed task has a free slot.
-        # ``_asks_for_waits`` requests how long each task was queued, for the worker's metrics.
-        messages.append(
-            m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots, self._asks_for_waits)
-        )
-
-    @property
-    def _may_claim(self) -> bool:
-        return self.can_renew_leases and not self.is_claiming_paused
-
-    def _recall_claim_ms(self) -> int | None:
-        """Return when to recall the claim in flight, for a move or a pause in claiming. None means never."""
-        claim = self._claim
-        is_unwanted = self._wants_to_move or not self._may_claim
-        if not is_unwanted or claim is None or claim.rid is None or claim.is_recalled:
-            return None
-        return claim.sent_ms + CLAIM_RECALL_MS if self.state is WorkerState.RUNNING else None
-
-    def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
-        """Append the requests that report unsent attempt outcomes to the broker.
-
-        New outcomes are held back for ``linger_ms``, so that more of them fit into one request.
-        """
-        # The broker accepts an outcome based on the lease's fencing token, so any session ID works.
-        session = self.session or self._next_session_id
-        batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
-        messages += [m.TaskResult(rid, session, list(map(list, items))) for rid, items in batches]
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
         """Append the request that closes the worker's session to ``messages``, unless it has already been sent.
@@ -563,8 +441,7 @@ class WorkerCore:
         self.session = self._next_session_id
         self._schedule_declarer.on_session_opened()
         self.registration = reply
-        self._claim_seq = 0
-        self._claim = None
+        self.claimer.on_session_opened()
         self.statistics.sessions += 1
         self._log_event("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
 
@@ -578,91 +455,22 @@ class WorkerCore:
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
         self.session = None
         self._next_session_id = self._random.bytes(limits.ID_BYTES)
-        self._claim = None
+        self.claimer.on_session_lost()
         self.attempts.on_all_leases_lost()
-        self._drop_lost_outcomes(lambda _fence: True)
-
-    # ---- grants ------------------------------------------------------------------------------------
-
-    def _on_claim_reply(self, reply: m.ClaimReply) -> None:
-        """Handle the broker's reply to a request for tasks (a claim), and start the tasks that it has leased (the
-        grants).
-
-        The tasks are returned to the broker instead if the worker is no longer waiting for this claim, is shutting
-        down, or may not claim tasks now.
-        """
-        # A successful reply resets the backoff between connections.
-        self.success_count += 1
-        claim, grants = self._claim, decode_grants(reply.grants)
-        if claim is None or reply.rid != claim.rid:
-            self.attempts.release_grants(grants)
-            return
-        self._claim = None
-        self._was_claim_full = len(grants) >= claim.max_n
-        if not grants:
-            # A claim that was made without a free slot only prefetches, so an empty reply is normal and needs no
-            # backoff.
-            if claim.slots and not claim.is_recalled:
-                self._on_empty_claim(claim)
-            return
-        self._empty_claims = 0
-        # Later reads of these tasks' step histories must return data at least as recent as this log index.
-        self.side_channel.grant_index = reply.index
-        if self.state is not WorkerState.RUNNING or not self._may_claim:
-            self.attempts.release_grants(grants)
-            return
-        self.attempts.accept_grants(grants)
-        # Record how long each task was queued, for the metrics.
-        if reply.waits_ms is not None:
-            self.attempts.observe_waits(grants, reply.waits_ms)
-
-    def _on_empty_claim(self, claim: PendingClaim) -> None:
-        """Handle a request for tasks (a claim) that returned none, and delay the next claim if this keeps happening
-        quickly.
-
-        A claim that waited for at least half of its long poll only shows that the queues are empty, so there is no
-        delay. A claim that returns sooner means that other workers took the tasks first. From the second such claim in
-        a row, the next one is delayed with exponential backoff and jitter.
-        """
-        now_ms = self._clock.monotonic_ms()
-        if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
-            self._empty_claims = 0
-            return
-        self._empty_claims += 1
-        if self._empty_claims > 1:
-            # The pause is 2 ** count milliseconds, up to a limit.
-            pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_CLAIM_BACKOFF_MS_MAX)
-            self._claim_after_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
-
-    def _on_result_reply(self, reply: m.ResultReply) -> None:
-        """Handle the broker's reply to a batch of task outcomes, and stop renewing the leases of those tasks.
-
-        The reply has one status per outcome. A status that is a list means that the broker ignored the outcome, because
-        this worker no longer held the task's lease.
-        """
-        # A successful reply resets the backoff between connections.
-        self.success_count += 1
-        items = self._reports.acknowledge(reply.rid)
-        forget_lease = self.attempts.forget_lease
-        for item, status in zip(items, reply.items, strict=True):
-            if status.__class__ is list:
-                self._discard_stale_outcome(item)
-            else:
-                _id, fence, _kind, _body = item
-                forget_lease(fence)
+        self._reporter.drop_lost(lambda _fence: True)
 
     def on_heartbeats_unavailable(self) -> None:
         """Claim no tasks until a heartbeat has been answered."""
-        self.can_renew_leases = False
+        self.claimer.can_renew_leases = False
 
     def on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply) -> None:
         """Apply the lost leases, cancellations and drain request that a heartbeat reply contains."""
         if session != self.session:
             return
-        self.can_renew_leases = True
+        self.claimer.can_renew_leases = True
         if reply.lost:
             self.attempts.on_leases_lost(reply.lost)
-            self._drop_lost_outcomes({fence for _id, fence in reply.lost}.__contains__)
+            self._reporter.drop_lost({fence for _id, fence in reply.lost}.__contains__)
         self.attempts.cancel(reply.cancel)
         if reply.drain:
             self.drain()
@@ -748,7 +556,7 @@ class WorkerCore:
         messages: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()
         self.attempts.release_prefetched(now_ms)
-        self._add_reports(messages, now_ms)
+        self._reporter.add_requests(messages, self.session, now_ms)
         messages.append(m.DeregisterWorker(self._next_rid(), self.session))
         return messages
 
@@ -769,7 +577,7 @@ class WorkerCore:
         if rid in self._reports:
             item = self._retry_or_drop(self._reports, rid, error)
             if item is not None:
-                self._replace_rejected_outcome(item, error)
+                self._reporter.replace_rejected(item, error)
         elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
             pass  # The request declared the app's schedules, and the declarer has handled the error.
         elif (queue := next((queue for queue in self.side_channel.queues if rid in queue), None)) is not None:
@@ -782,15 +590,11 @@ class WorkerCore:
         elif rid == self._deregister_rid:
             self._deregister_rid = None
             self._back_off(error)
-        elif self._claim is not None and rid == self._claim.rid:
-            self._claim.rid = None
-            if isinstance(error, Unsupported) and self._asks_for_waits:
-                # The leader is too old to report how long the claimed tasks were queued, so stop asking for that.
-                self._asks_for_waits = False
-            elif isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
-                # The leader is too old to let workers claim tasks in advance, so stop prefetching.
-                self.attempts.supports_prefetch = False
-            elif isinstance(error, SessionLost):
+        elif self.claimer.is_in_flight(rid):
+            self.claimer.resend()
+            if isinstance(error, Unsupported) and self.claimer.drop_newest_option():
+                return
+            if isinstance(error, SessionLost):
                 assert self.session is not None
                 self.on_session_lost(self.session)
             else:
@@ -840,43 +644,6 @@ class WorkerCore:
             self._log_event(UPDATE_RETRY_EVENT, {"error": error.message})
         tries = INTERNAL_ERRORS_MAX if is_internal else math.inf if is_disk_full else 1
         return queue.on_rejected(rid, self._clock.monotonic_ms(), self._backoff_ms(error), tries)
-
-    def _replace_rejected_outcome(self, item: OutcomeItem, error: TqError) -> None:
-        """Handle an attempt's outcome that the broker has rejected permanently, such as a result that is invalid.
-
-        The worker reports a failed attempt instead, so that the user learns the reason. If there is no such failure to
-        report, for example because that report was rejected too, the worker stops renewing the task's lease and lets it
-        expire.
-        """
-        id, fence, kind, body = item
-        replacement = replace_rejected_outcome(kind, body, error)
-        fields = {"id": id.hex(), "fence": fence, "error": error.message}
-        if replacement is None:
-            self._log_event(UNREPORTABLE_EVENT, fields)
-            self.attempts.forget_lease(fence)
-        else:
-            self._log_event("broker rejected an outcome", fields)
-            self._reports.add(OutcomeItem(id, fence, *replacement))
-            attempt = self.attempts.leased.get(fence)
-            # Notify the failure hooks, unless the attempt had failed anyway and they were already notified.
-            if attempt is not None and kind != FAIL:
-                self.attempts.notify_failed(attempt, FailureBody.decode(replacement.body))
-
-    def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
-        """Stop retrying the outcomes of tasks whose leases this worker has lost.
-
-        An outcome that the broker has rejected stays queued for a retry. Without the lease, the broker would ignore it.
-        ``is_lost`` takes a lease's fencing token, and returns whether that lease was lost.
-        """
-        for item in self._reports.drop_rejected(lambda item: is_lost(item.fence)):
-            self._discard_stale_outcome(item)
-
-    def _discard_stale_outcome(self, item: OutcomeItem) -> None:
-        """Drop and log a task's outcome, because this worker no longer holds the task's lease."""
-        id, fence, _kind, _body = item
-        self.attempts.forget_lease(fence)
-        self.statistics.stale += 1
-        self._log_event("outcome discarded because the lease was lost", {"id": id.hex(), "fence": fence})
 
     def _log_event(self, event: str, fields: dict[str, Any]) -> None:
         self.log_events.append((event, fields))

@@ -26,18 +26,12 @@ from tq.system import Clock, Random
 from tq.worker.attempts.attempt import Executor, RunningAttempt
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
-from tq.worker.core import (
-    INTERNAL_ERROR_EVENT,
-    UNREPORTABLE_EVENT,
-    UPDATE_RETRY_EVENT,
-    WORKER_REJECTED_EVENT,
-    WorkerCore,
-    WorkerState,
-)
+from tq.worker.core import INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, WORKER_REJECTED_EVENT, WorkerCore, WorkerState
 from tq.worker.log import get_log
 from tq.worker.session.connection import Connection, connect
 from tq.worker.session.dns import CachingResolver
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
+from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
 LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and then every this many.
@@ -329,7 +323,7 @@ class WorkerDriver:
         self._log.info("connected", broker=connection.address, node=hello.node, server=hello.server)
         self._connection = connection
         core.on_connected(hello)
-        if core.session is not None and not core.can_renew_leases:
+        if core.session is not None and not core.claimer.can_renew_leases:
             self.on_session()  # A broker is reachable again, so claims need not wait for the heartbeats' backoff.
         reason = "the worker closed the connection"
         try:

@@ -22,7 +22,6 @@ from tq.observability import log_setup
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
-from tq.worker.core import WorkerSettings
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
@@ -32,6 +31,7 @@ from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.log import configure_logging, get_log, pinned_logger, warn_missing_capability
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.usage import child_pids, versions
+from tq.worker.settings import WorkerSettings
 from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
 
 if TYPE_CHECKING:

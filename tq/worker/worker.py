@@ -35,7 +35,7 @@ from tq.worker.attempts.failure import Failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.prefetch import HOLD_MS_MAX
 from tq.worker.context import running_as_worker
-from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
+from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.driver import WorkerDriver
 from tq.worker.executors.coroutines import TrioExecutor
 from tq.worker.executors.interrupt import interrupt_count
@@ -66,6 +66,7 @@ from tq.worker.process_state.thread_contexts import isolate_new_threads
 from tq.worker.process_state.usage import UsageReporter, rss_bytes
 from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, send_final_messages
 from tq.worker.session.registration import validate_settings
+from tq.worker.settings import WorkerSettings
 
 if TYPE_CHECKING:
     from tq.worker.executors.asyncio_loop import AsyncioExecutor
@@ -645,9 +646,9 @@ class Worker:
         step = pending.next_step(running, self._clock.monotonic_ms())
         if step is RecyclingStep.RESTART:
             self._restart(pending.reason)
-        elif core.is_claiming_paused != (step is RecyclingStep.PAUSE):
-            core.is_claiming_paused = step is RecyclingStep.PAUSE
-            event = "claims paused for a restart" if core.is_claiming_paused else "restart postponed for long tasks"
+        elif core.claimer.is_paused != (step is RecyclingStep.PAUSE):
+            core.claimer.is_paused = step is RecyclingStep.PAUSE
+            event = "claims paused for a restart" if core.claimer.is_paused else "restart postponed for long tasks"
             self._log.info(event, reason=pending.reason, types=sorted({attempt.handler.type for attempt in running}))
             self._driver.wake()
 

@@ -26,9 +26,10 @@ from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation, backoff_ms, format_address
 from tq.protocol.peer import CONNECT_TIMEOUT_MS, HELLO_REPLY_TIMEOUT_MS, ConnectionLost
 from tq.system import RealClock, RealRandom
-from tq.worker.core import WorkerCore, WorkerSettings
+from tq.worker.core import WorkerCore
 from tq.worker.handlers import Handlers
 from tq.worker.session.heartbeats import SessionSnapshot, request_timeout_s
+from tq.worker.settings import WorkerSettings
 
 QUEUE, EMPTY_QUEUE = "fleet", "empty"
 HOLD = "storm.hold"

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tq.client.core import Call, ClientCore, Close, Connect, FindLeader, State, Wait
+from tq.client.calls import Call
+from tq.client.core import ClientCore, Close, Connect, FindLeader, State, Wait
 from tq.client.effects import AwaitReply, Pause, SendRequest, StartRequest
 from tq.errors import TqError, to_wire
 from tq.protocol import messages as m

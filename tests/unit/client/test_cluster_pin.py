@@ -11,7 +11,8 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq import App
-from tq.client.core import Call, ClientCore, Connect, State, Subscription
+from tq.client.calls import Call, Subscription
+from tq.client.core import ClientCore, Connect, State
 from tq.contrib import celery_clients
 from tq.errors import BrokerUnavailable
 from tq.net.options import ConnectionOptions

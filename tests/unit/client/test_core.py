@@ -8,7 +8,8 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq.client import core as c
-from tq.client.core import Close, Connect, State, Subscription, Wait
+from tq.client.calls import Call, Subscription
+from tq.client.core import Close, Connect, State, Wait
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -36,7 +37,7 @@ from tq.protocol.peer import (
 )
 
 
-def submit(rig: CoreRig, spec: bytes = b"spec") -> c.Call:
+def submit(rig: CoreRig, spec: bytes = b"spec") -> Call:
     return rig.core.start(lambda rid: m.SubmitTask(rid, [spec]), rig.clock.monotonic_ms() + 30_000)
 
 

@@ -12,10 +12,11 @@ from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import Context
-from tq.worker.core import WorkerCore, WorkerSettings
+from tq.worker.core import WorkerCore
 from tq.worker.handlers import Handlers
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
+from tq.worker.settings import WorkerSettings
 
 LEASE_MS = 30_000
 T = TypeVar("T", bound=m.Message)

@@ -34,11 +34,11 @@ from tq.worker.core import (
     CLOSE_TIMEOUT_MS,
     MULTI_BROKER_SILENCE_MS,
     REJECTED_BACKOFF_MS,
-    UNREPORTABLE_EVENT,
     UPDATE_RETRY_EVENT,
     WORKER_REJECTED_EVENT,
     WorkerState,
 )
+from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
 DONE = (COMPLETE, ["", b"done"])

@@ -335,7 +335,7 @@ def test_log_level_tables_match_the_cores_events() -> None:
 
     from tq.worker import core
     from tq.worker.attempts import tracker
-    from tq.worker.session import queue_warnings, schedules
+    from tq.worker.session import queue_warnings, reports, schedules
 
-    source = "".join(map(inspect.getsource, (core, queue_warnings, schedules, tracker)))
+    source = "".join(map(inspect.getsource, (core, queue_warnings, reports, schedules, tracker)))
     assert [event for event in WARNING_EVENTS | DEBUG_EVENTS if f'"{event}"' not in source] == []

@@ -21,10 +21,10 @@ from tq import App
 from tq.client.sync_client import Client
 from tq.model.enums import COMPLETE, FAIL, RELEASE
 from tq.protocol import messages as m
-from tq.worker.core import CLAIM_RECALL_MS
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handlers
 from tq.worker.process_state.usage import UsageReporter
+from tq.worker.session.claims import CLAIM_RECALL_MS
 
 
 def test_waiting_claim_is_recalled_while_heartbeats_are_unavailable():

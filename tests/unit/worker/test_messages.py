@@ -18,10 +18,10 @@ from tq.model.enums import COMPLETE
 from tq.verdicts import Snooze
 from tq.worker import resources
 from tq.worker.attempts import outcomes
-from tq.worker.core import WorkerSettings
 from tq.worker.handlers import Handlers, load
 from tq.worker.middleware import validate_middleware
 from tq.worker.session.registration import validate_settings
+from tq.worker.settings import WorkerSettings
 
 
 def sync_handler(payload: bytes, ctx: Any, **injected: Any) -> None: ...

@@ -6,7 +6,7 @@ from tests.unit.worker.rig import CoreRig, create_grant
 from tq.protocol import messages as m
 from tq.protocol.outcomes import build_completion
 from tq.protocol.peer import UNUSED_CLAIM_SEQ
-from tq.worker.core import CLAIM_RECALL_MS
+from tq.worker.session.claims import CLAIM_RECALL_MS
 
 
 def test_waiting_claim_is_recalled_and_answered_before_the_move() -> None:

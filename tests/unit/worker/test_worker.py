@@ -22,11 +22,11 @@ from tq.protocol import messages as m
 from tq.worker import worker
 from tq.worker.attempts import tracker
 from tq.worker.context import Context
-from tq.worker.core import WorkerSettings
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 from tq.worker.handlers import Handlers, LoadedApp
 from tq.worker.lifecycle import blocked_threads, stuck_slots
 from tq.worker.lifecycle.signals import ExitTimer
+from tq.worker.settings import WorkerSettings
 
 
 class Broker:

@@ -34,7 +34,8 @@ import anyio.lowlevel
 import anyio.to_thread
 
 from tq import portability
-from tq.client.core import Call, ClientCore, Close, Connect, FindLeader, RequestFactory, State, Subscription, Wait
+from tq.client.calls import Call, RequestFactory, Subscription
+from tq.client.core import ClientCore, Close, Connect, FindLeader, State, Wait
 from tq.client.fork_safety import register_for_fork
 from tq.client.io.runner import AsyncRunner
 from tq.client.io.stream import READ_BYTES, SocketStream

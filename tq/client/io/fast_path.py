@@ -33,7 +33,7 @@ from heapq import heappushpop
 import attrs
 
 from tq import portability
-from tq.client.core import Call
+from tq.client.calls import Call
 from tq.client.io.stream import READ_BYTES
 from tq.client.requests import parse_single_reply
 from tq.protocol.peer import to_request_id

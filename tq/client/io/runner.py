@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any
 
-from tq.client.core import Call, RequestFactory, Subscription
+from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe, T
 from tq.errors import TqError
 

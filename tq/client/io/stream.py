@@ -5,7 +5,8 @@ from __future__ import annotations
 import socket
 
 from tq import limits
-from tq.client.core import Call, ClientCore
+from tq.client.calls import Call
+from tq.client.core import ClientCore
 from tq.net.connect import ConnectedSocket, describe_error
 
 READ_BYTES = limits.SOCKET_READ_BYTES

@@ -40,18 +40,8 @@ from typing import Any
 
 from tq import portability
 from tq.client.blocking_warning import CALLER, CallerGone
-from tq.client.core import (
-    Call,
-    ClientCore,
-    Close,
-    Connect,
-    FindLeader,
-    RequestFactory,
-    Subscription,
-    Wait,
-    client_closed_error,
-    has_grants,
-)
+from tq.client.calls import Call, RequestFactory, Subscription, client_closed_error, has_grants
+from tq.client.core import ClientCore, Close, Connect, FindLeader, Wait
 from tq.client.effects import Effect, Operation, SendRequest, StartRequest, T
 from tq.client.fork_safety import register_for_fork
 from tq.client.io.fast_path import FAST_PATH_IDLE_MS, READ_EVENTS, FastPath

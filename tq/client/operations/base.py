@@ -5,7 +5,8 @@ from __future__ import annotations
 from copy import copy
 from typing import Self
 
-from tq.client.core import ClientCore, RequestFactory
+from tq.client.calls import RequestFactory
+from tq.client.core import ClientCore
 from tq.client.effects import Operation, R, SendRequest, expect_reply
 from tq.client.ids import IdGenerator, KeyedIdGenerator
 from tq.client.validation import check_integer, check_text, to_ms

@@ -10,7 +10,7 @@ from typing import Final, Literal, Unpack
 
 from tq import limits
 from tq.client import decode
-from tq.client.core import RequestFactory
+from tq.client.calls import RequestFactory
 from tq.client.effects import Operation, Pause, SendRequest, bind_request, expect_reply
 from tq.client.filters import Filters, encode_filters
 from tq.client.ids import TaskId, to_bytes, to_text

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.client import decode
-from tq.client.core import RequestFactory
+from tq.client.calls import RequestFactory
 from tq.client.effects import Operation
 from tq.client.ids import to_text
 from tq.client.models import DryRun, Job, TaskInfo

@@ -7,7 +7,8 @@ from collections.abc import Generator, Iterable, Sequence
 from typing import Any, Unpack
 
 from tq import limits
-from tq.client.core import Call, ClientCore
+from tq.client.calls import Call
+from tq.client.core import ClientCore
 from tq.client.effects import AwaitReply, Operation, SendRequest, StartRequest, bind_request, expect_reply
 from tq.client.ids import to_bytes
 from tq.client.middleware import MiddlewareChain

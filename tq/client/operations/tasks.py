@@ -15,7 +15,7 @@ import attrs
 from tq import limits
 from tq.client import celery_tasks, decode
 from tq.client.blocking_warning import WAIT_ALTERNATIVES, report_blocking_wait
-from tq.client.core import Subscription
+from tq.client.calls import Subscription
 from tq.client.effects import Operation, SendRequest, Subscribe, bind_request, expect_reply
 from tq.client.filters import Filters, encode_filters
 from tq.client.ids import TaskId, to_bytes, to_text

@@ -10,7 +10,7 @@ from tq import limits
 from tq.errors import ConfigError, InvalidRequest
 from tq.model.task_spec import check_name
 from tq.protocol.outcomes import replace_surrogates
-from tq.worker.core import WorkerSettings
+from tq.worker.settings import WorkerSettings
 
 
 def validate_settings(settings: WorkerSettings, types: Iterable[str]) -> WorkerSettings:

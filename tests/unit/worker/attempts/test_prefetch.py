@@ -16,7 +16,8 @@ from tq.model.enums import CANCELLED, COMPLETE, UNSTARTED
 from tq.protocol import messages as m
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, RATE_WINDOW_MS
-from tq.worker.core import REPORT_LINGER_MS, WorkerState
+from tq.worker.core import WorkerState
+from tq.worker.session.reports import REPORT_LINGER_MS
 
 DONE = (COMPLETE, ["", b"done"])
 

@@ -10,9 +10,9 @@ import pytest
 from tq.errors import ConfigError
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
-from tq.worker.core import WorkerSettings
 from tq.worker.handlers import Handlers
 from tq.worker.session.registration import validate_settings
+from tq.worker.settings import WorkerSettings
 
 GOOD = WorkerSettings("w", ["default"], 4, 1_000, {"host": "caf\udce9", "pid": 1})
 

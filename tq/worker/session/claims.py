@@ -1,0 +1,222 @@
+"""Decides when a worker asks the broker for tasks (a *claim*), and for how many.
+
+- One numbered claim is in flight at a time, for as many tasks as there are free slots. The broker holds it until tasks
+  are ready. If the connection is lost first, the claim is repeated with the same number, which returns any grants that
+  the worker missed.
+- While tasks are short, a claim asks for extra tasks to prefetch. A claim that was filled completely suggests that more
+  tasks are ready, so the next one neither waits for a free slot nor waits at the broker.
+- While heartbeats cannot reach a broker, any new lease would expire and count as a crash of its task. The worker
+  therefore makes no new claim, recalls the waiting one, and releases the grants that still arrive.
+
+Rejected alternatives:
+- A claim for each freed slot would cost a disk sync per task.
+- Replacing the waiting claim whenever a slot is freed could get both claims granted, and the worker would hold more
+  tasks than it can run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.protocol import messages as m
+from tq.protocol.grants import decode_grants
+from tq.protocol.outcomes import OutcomeItem
+from tq.protocol.peer import build_claim_recall
+from tq.system import Clock, Random
+from tq.worker.attempts.prefetch import PrefetchQueue
+from tq.worker.attempts.side_channel import SideChannel
+from tq.worker.attempts.tracker import AttemptTracker
+from tq.worker.session.retransmit import RetransmitQueue
+
+EMPTY_CLAIM_BACKOFF_MS_MAX: Final = 100  # Between claims that immediately return nothing.
+CLAIM_RECALL_MS: Final = 1_000  # A claim that is this old is waiting for tasks, so a move recalls it.
+REJECTED_BYTES_MAX: Final = 64 * limits.MIB  # Claims pause while rejected outcomes exceed this size.
+
+
+@attrs.define
+class PendingClaim:
+    """A claim that has not been answered. ``rid`` is None while it needs to be sent or resent."""
+
+    seq: int
+    max_n: int
+    slots: int  # How many of the ``max_n`` tasks can start immediately.
+    rid: int | None = None
+    sent_ms: int = 0
+    is_recalled: bool = False  # The broker was asked to respond now.
+
+    @property
+    def is_prefetching(self) -> bool:
+        """Whether the claim asks for more tasks (``max_n``) than the worker has free slots."""
+        return self.max_n > self.slots
+
+
+class Claimer:
+    """Tracks the claims of the current session, and passes their grants to the attempt tracker."""
+
+    def __init__(
+        self,
+        concurrency: int,
+        attempts: AttemptTracker,
+        prefetch: PrefetchQueue,
+        side_channel: SideChannel,
+        reports: RetransmitQueue[OutcomeItem],
+        clock: Clock,
+        random: Random,
+        next_rid: Callable[[], int],
+        start_move: Callable[[int], None],
+    ) -> None:
+        """``start_move`` is called with the time, in place of a new claim, while ``wants_to_move`` is set."""
+        self.can_renew_leases = True  # False while heartbeats cannot reach a broker.
+        self.is_paused = False  # Set by a worker that is waiting for its tasks in order to restart.
+        self.wants_to_move = False
+        self.asks_for_waits = False  # Whether claims ask how long their tasks have waited.
+        self._concurrency = concurrency
+        self._attempts = attempts
+        self._prefetch = prefetch
+        self._side_channel = side_channel
+        self._reports = reports
+        self._clock = clock
+        self._random = random
+        self._next_rid = next_rid
+        self._start_move = start_move
+        self._claim_seq = 0
+        self._claim: PendingClaim | None = None
+        self._was_claim_full = False  # The last claim received as many tasks as it asked for.
+        self._empty_claims = 0  # Consecutive claims that immediately returned nothing.
+        self.backoff_until_ms = 0  # No new claim is sent before this time, after claims came back empty.
+
+    def on_session_opened(self) -> None:
+        self._claim_seq = 0
+        self._claim = None
+
+    def on_session_lost(self) -> None:
+        self._claim = None
+
+    def on_disconnected(self) -> None:
+        """Give up any move, and mark the unanswered claim to be sent again."""
+        self.wants_to_move = False
+        self.resend()
+
+    def is_in_flight(self, rid: int) -> bool:
+        return self._claim is not None and rid == self._claim.rid
+
+    def resend(self) -> None:
+        if self._claim is not None:
+            self._claim.rid = None
+
+    def drop_newest_option(self) -> bool:
+        """Stop using an option that the leader may be too old for. Return False if the claim uses none."""
+        assert self._claim is not None
+        if self.asks_for_waits:
+            self.asks_for_waits = False
+        elif self._claim.is_prefetching and self._attempts.supports_prefetch:
+            self._attempts.supports_prefetch = False
+        else:
+            return False
+        return True
+
+    def add_request(self, messages: list[m.Message], session: bytes, now_ms: int) -> None:
+        """Append a claim if there is capacity, or resend the unanswered claim if necessary.
+
+        Only one claim is outstanding at a time. It asks for one task per free slot, plus tasks to prefetch. No new
+        claim is made during a backoff, or while too many rejected outcomes await a retry. The broker holds a claim
+        until tasks are ready only if the worker has a free slot.
+        """
+        claim = self._claim
+        if claim is None:
+            if now_ms < self.backoff_until_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
+                return
+            if not self._may_claim:
+                return
+            lease_capacity = limits.SESSION_TASKS_MAX - len(self._attempts.leased)
+            free_slots = min(self._concurrency - len(self._attempts.running), lease_capacity)
+            prefetch_count = 0
+            # Without a free slot, prefetch only if the last claim was filled, which suggests that more tasks are ready.
+            if self._attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):
+                prefetch_count = min(self._prefetch.capacity(now_ms), lease_capacity - free_slots)
+            if free_slots + prefetch_count <= 0:
+                return
+            if self.wants_to_move:
+                self._start_move(now_ms)
+                return
+            self._claim_seq += 1
+            claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
+        elif claim.rid is not None:  # The claim is in flight.
+            if (recall_ms := self.recall_ms()) is not None and now_ms >= recall_ms:
+                claim.is_recalled = True
+                messages.append(build_claim_recall(self._next_rid(), claim.rid, session))
+            return
+        claim.rid = self._next_rid()
+        claim.sent_ms, claim.is_recalled = now_ms, False
+        # This claim is being resent, and the current broker cannot prefetch. Ask only for the tasks that can start now,
+        # and for at least one.
+        if claim.is_prefetching and not self._attempts.supports_prefetch:
+            claim.max_n = claim.slots = max(1, claim.slots)
+        wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
+        slots = claim.slots if claim.is_prefetching else None  # None means that every claimed task has a free slot.
+        # ``asks_for_waits`` requests how long each task was queued, for the worker's metrics.
+        messages.append(
+            m.ClaimTask(claim.rid, session, claim.seq, [], claim.max_n, wait_ms, slots, self.asks_for_waits)
+        )
+
+    @property
+    def _may_claim(self) -> bool:
+        return self.can_renew_leases and not self.is_paused
+
+    def recall_ms(self) -> int | None:
+        """Return when to recall the claim in flight, for a move or a pause in claiming. None means never."""
+        claim = self._claim
+        is_unwanted = self.wants_to_move or not self._may_claim
+        if not is_unwanted or claim is None or claim.rid is None or claim.is_recalled:
+            return None
+        return claim.sent_ms + CLAIM_RECALL_MS
+
+    def on_reply(self, reply: m.ClaimReply, *, is_running: bool) -> None:
+        """Start the tasks that the broker has granted.
+
+        The tasks are returned to the broker instead if the worker is no longer waiting for this claim, is shutting
+        down, or may not claim tasks now.
+        """
+        claim, grants = self._claim, decode_grants(reply.grants)
+        if claim is None or reply.rid != claim.rid:
+            self._attempts.release_grants(grants)
+            return
+        self._claim = None
+        self._was_claim_full = len(grants) >= claim.max_n
+        if not grants:
+            # A claim that was made without a free slot only prefetches, so an empty reply is normal and needs no
+            # backoff.
+            if claim.slots and not claim.is_recalled:
+                self._on_empty_claim(claim)
+            return
+        self._empty_claims = 0
+        # Later reads of these tasks' step histories must return data at least as recent as this log index.
+        self._side_channel.grant_index = reply.index
+        if not is_running or not self._may_claim:
+            self._attempts.release_grants(grants)
+            return
+        self._attempts.accept_grants(grants)
+        # Record how long each task was queued, for the metrics.
+        if reply.waits_ms is not None:
+            self._attempts.observe_waits(grants, reply.waits_ms)
+
+    def _on_empty_claim(self, claim: PendingClaim) -> None:
+        """Delay the next claim if claims keep returning quickly without tasks.
+
+        A claim that waited for at least half of its long poll only shows that the queues are empty, so there is no
+        delay. A claim that returns sooner means that other workers took the tasks first. From the second such claim in
+        a row, the next one is delayed with exponential backoff and jitter.
+        """
+        now_ms = self._clock.monotonic_ms()
+        if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
+            self._empty_claims = 0
+            return
+        self._empty_claims += 1
+        if self._empty_claims > 1:
+            # The pause is 2 ** count milliseconds, up to a limit.
+            pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_CLAIM_BACKOFF_MS_MAX)
+            self.backoff_until_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)

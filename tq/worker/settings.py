@@ -1,0 +1,29 @@
+"""The settings that the decision logic of a worker runs with."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+
+from tq import limits
+
+
+@attrs.frozen
+class WorkerSettings:
+    """The configuration that a worker registers with and claims tasks by."""
+
+    name: str
+    queues: list[str]
+    concurrency: int
+    drain_ms: int
+    info: dict[str, Any]
+    has_multiple_brokers: bool = False  # An unresponsive broker can be replaced by another.
+    explicit_queues: tuple[str, ...] = ()  # From ``--queues``, so they may be misspelled.
+    app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
+    crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
+    declared_limits: Sequence[list[str]] = ()  # The name, kind and value of each of the app's named limits.
+    prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
+    has_registered_before: bool = False  # Before the worker restarted itself.
+    blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.
