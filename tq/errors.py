@@ -17,7 +17,7 @@ Fault = Literal["caller", "broker", "cluster"]
 SHOWN_CHARS_MAX = 80
 """The maximum length of a value that is quoted in an error message."""
 NOT_AGAIN = "Not tried again: "
-"""Starts the last line of a traceback when the worker knows why the task is not retried. Clients parse this string."""
+"""Starts the last line of a traceback when the worker knows why the task is not retried. Older releases parse it."""
 
 ERRORS: dict[str, type[TqError]] = {}
 """The exception class for each error code. Subclasses of ``TqError`` register themselves."""

@@ -99,7 +99,8 @@ class Member:
         table.on_bye = self._on_peer_rejection
         self._join_requests = broker.leadership.membership.join_requests
         self._join_requests.on_change = self._update_connections
-        broker.status.peer_statistics = self._join_requests.peer_states = table.report
+        self._join_requests.find_failure = table.find_failure
+        broker.status.peer_statistics = table.report
         self._on_members_changed()
         # A node that has just joined accepted its connections without validating them as members' connections. The
         # peers must reconnect, so that they are validated.

@@ -50,8 +50,6 @@ SUSPENDED_REASONS: Final = frozenset({Reason.ASLEEP, Reason.DIVERGED})
 """Reasons for which a task that has already run is waiting. It does not count toward its queue's length."""
 IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
 """Reasons for which a dead task's compensations run immediately, as they do after a cancellation."""
-NOT_TRIED: Final = "not tried yet"
-"""The reason for an unreachable node until the first connection attempt has finished. It is a value of the protocol."""
 
 
 class Outcome(enum.IntEnum):
@@ -60,10 +58,11 @@ class Outcome(enum.IntEnum):
     COMPLETE = 0
     """Body: ``[content_type, result]``."""
     FAIL = 1
-    """Body: ``[[type, message, traceback], permanent, retry_after_ms | None, unmet?]``.
+    """Body: ``[[type, message, traceback], permanent, retry_after_ms | None, unmet?, facts?]``.
 
     If ``unmet`` is True, the failure is permanent until the tasks that this one awaited are retried too. If it is
-    False, the failure is permanent until the code is fixed.
+    False, the failure is permanent until the code is fixed. It may be None only if ``facts``, a ``FailureFacts``,
+    follows.
     """
     RELEASE = 2
     """The worker returns the task, and the attempt does not count. Body: None."""

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, Final
 
-from tq.model.enums import NOT_TRIED
+from tq.errors import NOT_AGAIN
+from tq.model.failure_facts import FailureFacts
 
 # ---- Messages in the state, up to log format 5 (0.4.0) ----
 
@@ -97,8 +98,22 @@ def _compile_stored_sentences() -> dict[str, re.Pattern[str]]:
     }
 
 
+# ---- Tracebacks in the state, up to log format 5 (0.4.0) ----
+
+REPLAYED_ERROR: Final = "This error is recorded as the outcome of "
+"""Starts the note on an error that was replayed from the step history."""
+
+
+def read_failure_facts(traceback: str) -> FailureFacts:
+    last_line = traceback.rstrip().rpartition("\n")[2]
+    reason = last_line.removeprefix(NOT_AGAIN) if last_line.startswith(NOT_AGAIN) else ""
+    return FailureFacts(reason, REPLAYED_ERROR in traceback)
+
+
 # ---- Replies of nodes, up to 0.4.0 ----
 
+NOT_TRIED: Final = "not tried yet"
+"""The reason for a node that no connection attempt has finished for. Older nodes and commands recognize it."""
 EXPIRY_WARNING_PREFIX: Final = "keys in use expire within 14 days: "
 """Starts the warning that names API keys. Current nodes keep it, because older nodes hide the warning by it."""
 _RANGE: Final = re.compile(r"(\d+) (?:and|to|\.\.) (\d+)")
@@ -116,9 +131,9 @@ def read_range(bound: str) -> list[int] | None:
     return None if match is None else [int(limit) for limit in match.groups()]
 
 
-def is_untried_from_member(reason: str) -> bool:
-    """Return whether a new node is unreachable only because another member has not tried to connect to it."""
-    return reason.startswith(f"{NOT_TRIED} (from ")
+def is_untried(reason: str) -> bool:
+    """Return whether a new node is unreachable only because a member has not tried to connect to it."""
+    return reason == NOT_TRIED or reason.startswith(f"{NOT_TRIED} (from ")
 
 
 def find_public_warnings(warnings: Iterable[str]) -> list[str]:

@@ -35,11 +35,12 @@ STEP_ITEM_UNDO: Final = 4
 COMPLETE_CONTENT_TYPE: Final = 0
 COMPLETE_RESULT: Final = 1
 
-# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?].
+# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?, facts?].
 FAIL_ERROR: Final = 0
 FAIL_IS_PERMANENT: Final = 1
 FAIL_RETRY_AFTER_MS: Final = 2
 FAIL_IS_UNMET: Final = 3
+FAIL_FACTS: Final = 4
 
 # The body of WAIT: [[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?].
 WAIT_AWAITED: Final = 0

@@ -33,7 +33,8 @@ from tq.model.enums import (
     WAIT,
     Outcome,
 )
-from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
+from tq.model.failure_facts import REASON_CHARS_MAX
+from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT, FAIL_FACTS
 from tq.protocol.diagnostic import diagnostic
 
 Check = Callable[[Any], None]
@@ -483,13 +484,14 @@ def outcomes(field: str) -> Check:
 
 
 def _outcome_items(item_field: str) -> Check:
-    check_failure = row(
+    failure = (
         row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),  # The error's type, message and traceback.
         flag,  # Whether the failure is permanent.
         nullable(integer(0, limits.DURATION_MS_MAX)),  # The delay before the retry, if the task chose one.
-        flag,  # Whether the task failed because a task that it awaited did not complete.
-        optional=1,
-    )(f"the failure in {item_field}")
+    )
+    check_failure = row(*failure, flag, optional=1)(f"the failure in {item_field}")
+    facts = row(text(REASON_CHARS_MAX), flag)
+    check_failure_with_facts = row(*failure, nullable(flag), facts)(f"the failure in {item_field}")
     # The task delegates its result to another task (FOLLOW): that task's ID, and the parameter name for its result.
     check_delegation = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
     wait = row(
@@ -515,6 +517,8 @@ def _outcome_items(item_field: str) -> Check:
                 raise build_range_error(item_field, [id, fence], "a 16-byte id and a non-negative 63-bit fence")
             if outcome in (COMPLETE, CONTINUE):
                 _check_result(item_field, body)
+            elif outcome == FAIL and type(body) is list and len(body) > FAIL_FACTS:
+                check_failure_with_facts(body)
             elif outcome == FAIL:
                 check_failure(body)
             elif outcome == SNOOZE:

@@ -9,7 +9,8 @@ from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
-from tq.model.positions import COMPLETE_RESULT, WAIT_AWAITED, WAIT_OTHER_CHILDREN
+from tq.model.failure_facts import FailureFacts
+from tq.model.positions import COMPLETE_RESULT, FAIL_FACTS, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 from tq.model.views import AttemptError
 
 ITEM_BYTES: Final = 64  # the size of an item without its body
@@ -44,22 +45,26 @@ class OutcomeItem(NamedTuple):
 
 
 class FailureBody(NamedTuple):
-    """The body of a FAIL outcome. ``enums.Outcome.FAIL`` describes ``is_unmet``, which is sent only if it is set."""
+    """The body of a FAIL outcome. ``enums.Outcome.FAIL`` describes its optional fields."""
 
     error: AttemptError
     is_permanent: bool
     retry_after_ms: int | None = None
     is_unmet: bool | None = None
+    facts: FailureFacts | None = None
 
     @classmethod
     def decode(cls, body: Sequence[Any]) -> FailureBody:
         """Decode the wire form, ignoring any fields that a newer version has appended."""
-        error, *others = body[: len(cls._fields)]
-        return cls(AttemptError.decode(error), *others)
+        error, *others = body[:FAIL_FACTS]
+        failure = cls(AttemptError.decode(error), *others)
+        return failure._replace(facts=FailureFacts(*body[FAIL_FACTS])) if len(body) > FAIL_FACTS else failure
 
     def encode(self) -> list[Any]:
         """Return the wire form."""
         body = [list(self.error), self.is_permanent, self.retry_after_ms]
+        if self.facts is not None:
+            return [*body, self.is_unmet, list(self.facts)]
         return body if self.is_unmet is None else [*body, self.is_unmet]
 
 
@@ -116,7 +121,9 @@ def estimate_size(item: OutcomeItem) -> int:
         other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()
         awaited_count = len(body[WAIT_AWAITED]) + len(signals)
         return ITEM_BYTES + AWAITED_BYTES * awaited_count + limits.ID_BYTES * len(other_children)
-    return ITEM_BYTES + min(4 * sum(map(len, FailureBody.decode(body).error)), limits.ERROR_TEXT_BYTES_MAX)
+    failure = FailureBody.decode(body)
+    reason_bytes = 0 if failure.facts is None else 4 * len(failure.facts.no_retry_reason)
+    return ITEM_BYTES + min(4 * sum(map(len, failure.error)), limits.ERROR_TEXT_BYTES_MAX) + reason_bytes
 
 
 def count_fitting(sizes: Iterable[int]) -> int:

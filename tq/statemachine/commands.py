@@ -53,7 +53,7 @@ END_ERRORS_FORMAT: Final = 4
 describe a task that finished without an error from its handler.
 """
 
-FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4}
+FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4, 5: RETENTION_FORMAT}
 """The format that introduced each length of a FAIL outcome's body."""
 FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
 """The format that introduced each length of an encoded filter."""

@@ -15,6 +15,7 @@ from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import cbor
 from tq.model.divergence import is_divergence
 from tq.model.enums import Outcome
+from tq.model.failure_facts import REASON_CHARS_MAX
 from tq.model.positions import (
     COMPLETE_CONTENT_TYPE,
     COMPLETE_RESULT,
@@ -188,11 +189,20 @@ _FORMAT_BY_OUTCOME: Final[dict[object, int]] = {
 }
 
 
+def _is_failure_tail(optional_fields: list[Any]) -> bool:
+    match optional_fields:
+        case [] | [bool()]:
+            return True
+        case [bool() | None, [str(reason), bool()]]:
+            return len(reason) <= REASON_CHARS_MAX
+        case _:
+            return False
+
+
 def _is_outcome_body(outcome: Any, body: Any) -> bool:
     """Return whether ``body`` is valid for ``outcome``. The caller checks COMPLETE itself, for speed."""
     if outcome.__class__ is not int:
         return False
-    # A failure is [error, whether it is permanent, retry delay or None], and may have one more boolean at the end.
     if outcome == Outcome.FAIL:
         return (
             body.__class__ is list
@@ -200,7 +210,7 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
             and f.is_error(body[FAIL_ERROR])
             and body[FAIL_IS_PERMANENT].__class__ is bool
             and (body[FAIL_RETRY_AFTER_MS] is None or f.is_duration(body[FAIL_RETRY_AFTER_MS]))
-            and all(map(f.is_boolean, body[FAIL_IS_UNMET:]))  # The last flag is optional.
+            and _is_failure_tail(body[FAIL_IS_UNMET:])
         )  # fmt: skip
     if outcome == Outcome.SNOOZE:
         return f.is_duration(body)

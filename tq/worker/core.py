@@ -40,6 +40,7 @@ from tq.errors import (
     Unsupported,
     from_wire,
 )
+from tq.model import failure_facts
 from tq.model.enums import Feature
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
@@ -177,6 +178,7 @@ class WorkerCore:
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._supports_limits = LIMITS_FEATURE in hello.features
+        self._reporter.supports_facts = failure_facts.FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
         # This is set again if a durable task still has to be postponed because the brokers are too old.

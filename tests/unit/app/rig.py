@@ -70,7 +70,7 @@ def completed(outcomes: AttemptOutcome) -> tuple[str, bytes]:
 def failed(outcomes: AttemptOutcome) -> tuple[str, str, bool]:
     """Assert that an outcome is a failure, and return its error type, message and whether it is permanent."""
     assert outcomes[0] == FAIL, outcomes
-    error, permanent, _after_ms = outcomes[1]
+    error, permanent, *_ = outcomes[1]
     return error[0], error[1], permanent
 
 

@@ -107,6 +107,10 @@ class FormatGate:
                 since_ms = max(since_ms, self._upgraded_since_ms[peer])
         return self._clock.monotonic_ms() - since_ms >= duration_ms
 
+    def is_in_use(self, format_: int) -> bool:
+        """Return whether an entry of this format or a newer one has been applied, which cannot be undone."""
+        return self._applied_format() >= format_
+
     def supports(self, peer: str, format_: int) -> bool | None:
         """Return whether a peer can read a format. If it has not reported yet, query it and return None."""
         newest = self._newest_formats.get(peer)

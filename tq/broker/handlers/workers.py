@@ -35,7 +35,8 @@ from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, TqEr
 from tq.model import cbor
 from tq.model.divergence import Divergence
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT
-from tq.model.positions import WAIT_AWAITED
+from tq.model.failure_facts import REASON_CHARS_MAX
+from tq.model.positions import FAIL_FACTS, WAIT_AWAITED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
@@ -269,6 +270,10 @@ class WorkerHandlers:
                 error, *_ = body
                 error[:] = [mask_secrets(text) for text in error]
                 size += sum([len(text.encode()) for text in error])
+                if len(body) > FAIL_FACTS:
+                    reason, is_replayed = body[FAIL_FACTS]
+                    body[FAIL_FACTS] = [mask_secrets(reason)[:REASON_CHARS_MAX], is_replayed]
+                    size += len(reason.encode())
         # Each awaited item is charged more than its real size, to reflect the work that it causes.
         size += awaited_count * AWAITED_BYTES
         check_batch_bytes("items", size, "results")

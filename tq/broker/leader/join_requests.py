@@ -12,7 +12,7 @@ stops sending is forgotten.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -22,8 +22,8 @@ from tq.broker.cluster.notices import Notice
 from tq.broker.core.context import NodeContext
 from tq.config import PeerEntry
 from tq.errors import ProtocolError
-from tq.model.enums import NOT_TRIED
-from tq.model.status import JoiningNode, PeerStates
+from tq.model import legacy_text
+from tq.model.status import JoiningNode
 from tq.raft.transport.frames import CHANNEL_STATUS
 
 JOIN_REQUESTS_MAX: Final = 16
@@ -36,6 +36,14 @@ def _noop() -> None:
     """Do nothing. This is the default ``on_change``."""
 
 
+class Obstacle(NamedTuple):
+    """Why a member cannot reach a joining node. ``is_untried`` means that no connection attempt has failed yet."""
+
+    member: str
+    reason: str = legacy_text.NOT_TRIED
+    is_untried: bool = True
+
+
 @attrs.define
 class PendingJoin:
     """A node that is waiting to be added. All times are monotonic.
@@ -44,7 +52,7 @@ class PendingJoin:
         forwarded_ms: When the request was last forwarded to the other members.
         initial_members: The other members when the node first appeared. A member that was added since then, perhaps by
             the same command, has not tried to connect to it yet.
-        unreachable_reasons: Each member's latest report: why it cannot reach the node, or None if it can.
+        obstacles: Each member's latest report, which is None if it can reach the node.
     """
 
     request: JoinRequest
@@ -52,7 +60,7 @@ class PendingJoin:
     last_seen_ms: int
     forwarded_ms: int
     initial_members: frozenset[str]
-    unreachable_reasons: dict[str, str | None] = attrs.field(factory=dict)
+    obstacles: dict[str, Obstacle | None] = attrs.field(factory=dict)
 
 
 class JoinRequests:
@@ -61,9 +69,8 @@ class JoinRequests:
     def __init__(self, context: NodeContext) -> None:
         # Called when the set of joining nodes changes, so that this node connects to them.
         self.on_change: Callable[[], None] = _noop
-        # Returns the state of each peer connection. Both callbacks start as placeholders (``dict`` returns no states),
-        # and are replaced when this node's networking is set up.
-        self.peer_states: Callable[[], PeerStates] = dict
+        # Returns why connecting to a node has failed. Both callbacks are replaced when the networking is set up.
+        self.find_failure: Callable[[str], str | None] = lambda _name: None
         self._context = context
         self._node = context.node
         # The nodes that are waiting to be added, by node ID.
@@ -82,15 +89,13 @@ class JoinRequests:
         pending = self._pending.get(name)
         return None if pending is None else pending.request
 
-    def find_unreachable_from(self, name: str) -> tuple[str, str] | None:
-        """Return ``(member, reason)`` for a running member that cannot reach the joining node ``name``, or None if all
-        can.
+    def find_unreachable_from(self, name: str) -> Obstacle | None:
+        """Return why a running member cannot reach the joining node ``name``, or None if all can.
 
         This node checks its own connection first, and then the reports of the other members.
         """
-        reason = self._unreachable_reason(name)
-        if reason is not None:
-            return self._context.id, reason
+        if (obstacle := self._find_own_obstacle(name)) is not None:
+            return obstacle
         pending = self._pending.get(name)
         if pending is None:
             return None
@@ -99,10 +104,10 @@ class JoinRequests:
             if member in self._context.router.reachable:
                 # A member that has not reported counts as unable to connect, but only briefly: older versions never
                 # report.
-                reason = pending.unreachable_reasons.get(member, NOT_TRIED if is_new else None)
+                obstacle = pending.obstacles.get(member, Obstacle(member) if is_new else None)
                 # A member that was added after the joining node appeared is not blamed for not having tried yet.
-                if reason is not None and (member in pending.initial_members or reason != NOT_TRIED):
-                    return member, reason
+                if obstacle is not None and (member in pending.initial_members or not obstacle.is_untried):
+                    return obstacle
         return None
 
     def on_join_request(self, message: bytes, member: str | None = None) -> None:
@@ -124,11 +129,16 @@ class JoinRequests:
     def on_reachability(self, member: str, message: bytes) -> None:
         """Record whether a member can reach a new node. Raise ProtocolError if the message is malformed."""
         match notices.decode(message):
-            case {"reaches": [str(name), (str() | None) as reason, *_]}:
-                if name in self._pending:
-                    self._pending[name].unreachable_reasons[member] = reason
+            case {"reaches": [str(name), None, *_]}:
+                obstacle = None
+            case {"reaches": [str(name), str(reason), bool(is_untried), *_]}:
+                obstacle = Obstacle(member, reason, is_untried)
+            case {"reaches": [str(name), str(reason), *_]}:
+                obstacle = Obstacle(member, reason, legacy_text.is_untried(reason))
             case _:
                 raise ProtocolError(f"node {member} sent a malformed report on whether it can reach a joining node")
+        if name in self._pending:
+            self._pending[name].obstacles[member] = obstacle
 
     def run_once(self) -> None:
         """Forget the nodes that have stopped sending requests or have become members."""
@@ -154,29 +164,26 @@ class JoinRequests:
 
     def _describe(self, request: JoinRequest) -> JoiningNode:
         """Return the status row of a node that is waiting to be added, with any reason why it is unreachable."""
-        # ``unreachable_from`` is a member that cannot reach the node, with its reason, or None if all members can.
-        addresses, unreachable_from, reason = request.entry, self.find_unreachable_from(request.entry.id), None
-        if unreachable_from is not None:
-            member, member_reason = unreachable_from
-            reason = member_reason if member == self._context.id else f"{member_reason} (from {member})"
+        addresses, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
+        if obstacle is not None:
+            is_own = obstacle.member == self._context.id
+            reason = obstacle.reason if is_own else f"{obstacle.reason} (from {obstacle.member})"
         return {
             "id": addresses.id,
             "address": addresses.client,
             "peer": addresses.peer,
             "version": request.version,
-            "reachable": unreachable_from is None,
+            "reachable": obstacle is None,
             "reason": reason,
-            "is_untried": unreachable_from is not None and member_reason == NOT_TRIED,
+            "is_untried": obstacle is not None and obstacle.is_untried,
         }
 
-    def _unreachable_reason(self, name: str) -> str | None:
-        """Return why the local node cannot reach the joining node ``name``, or None if it can.
-
-        If no connection attempt has failed yet, the reason is ``NOT_TRIED``.
-        """
+    def _find_own_obstacle(self, name: str) -> Obstacle | None:
+        """Return why this node cannot reach the joining node ``name``, or None if it can."""
         if name in self._context.router.reachable:
             return None
-        return str(self.peer_states().get(name, {}).get("reason") or NOT_TRIED)
+        reason = self.find_failure(name)
+        return Obstacle(self._context.id) if reason is None else Obstacle(self._context.id, reason, is_untried=False)
 
     def _handle_as_leader(self, request: JoinRequest) -> None:
         """Respond to a node's request to join the cluster.
@@ -242,12 +249,11 @@ class JoinRequests:
     def _report_reachability(self, request: JoinRequest, leader: str) -> None:
         """On a follower, start connecting to a node that wants to join, and tell the leader whether that has worked so
         far.
-
-        The report holds the joining node's ID, and the reason why it is unreachable or None.
         """
         name = request.entry.id
         if name in self._node.membership.members:
             return
         self._record_request(request)  # This also starts connecting to the joining node.
-        report = notices.encode(Notice.REACHABILITY, {"reaches": [name, self._unreachable_reason(name)]})
-        self._context.send(leader, CHANNEL_STATUS, report)
+        obstacle = self._find_own_obstacle(name)
+        report = [name, None] if obstacle is None else [name, obstacle.reason, obstacle.is_untried]
+        self._context.send(leader, CHANNEL_STATUS, notices.encode(Notice.REACHABILITY, {"reaches": report}))

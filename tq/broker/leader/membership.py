@@ -248,8 +248,9 @@ class MembershipManager:
                     f"cluster.peers on {name}. If that machine replaces {node.id}, start it with the ID {node.id}"
                 )
         if obstacle := self.join_requests.find_unreachable_from(name):
-            member, unreachable_reason = obstacle
-            raise InvalidRequest(f"cannot add {name}: {member} cannot reach it at {entry.peer}: {unreachable_reason}")
+            raise InvalidRequest(
+                f"cannot add {name}: {obstacle.member} cannot reach it at {entry.peer}: {obstacle.reason}"
+            )
         self._check_format()
         return request
 

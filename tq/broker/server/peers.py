@@ -20,7 +20,6 @@ from tq.broker.cluster_member import Member
 from tq.broker.server import tls
 from tq.config import Config, PeerEntry, parse_address
 from tq.errors import DataDamaged, ProtocolError
-from tq.model.enums import NOT_TRIED
 from tq.model.status import PeerStates
 from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.membership.bootstrap import Identity
@@ -148,9 +147,7 @@ class PeerNetwork:
         """
         self._connect([*self._configured, *logged_members])
         with trio.move_on_after(STARTUP_CONTACT_S):
-            while not self.table.reachable and any(
-                state["reason"] == NOT_TRIED for state in self.table.statistics().values()
-            ):
+            while not self.table.reachable and self.table.has_untried_peer:
                 await trio.sleep(STARTUP_CONTACT_S / 200)
         return bool(self.table.get_bye_reasons(REMOVED))
 
@@ -169,7 +166,7 @@ class PeerNetwork:
     async def wait_for_first_attempts(self) -> None:
         """Wait until the first connection attempt to every peer has a result, for at most ``STARTUP_CONTACT_S``."""
         with trio.move_on_after(STARTUP_CONTACT_S):
-            while any(state["reason"] == NOT_TRIED for state in self.table.statistics().values()):
+            while self.table.has_untried_peer:
                 await trio.sleep(STARTUP_CONTACT_S / 20)
 
     def attach(self, node: Node, broker: Broker) -> None:

@@ -19,6 +19,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
+from tq.model import failure_facts
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
 from tq.model.status import (
@@ -37,7 +38,7 @@ from tq.model.status import (
 )
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
-from tq.statemachine.commands import DURABLE_FORMAT, LIMITS_FORMAT, Remember
+from tq.statemachine.commands import DURABLE_FORMAT, LIMITS_FORMAT, RETENTION_FORMAT, Remember
 from tq.version import VERSION
 
 NO_RESPONSE: Final = "it did not respond in time"
@@ -114,7 +115,11 @@ class StatusReporter:
         format_error = self._remote_nodes.format_gate.format_error
         # The oldest log format that each feature needs. ``Remember`` is the command that stores a step.
         formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT, "limits": LIMITS_FORMAT}
-        return [feature for feature, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
+        features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
+        # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.
+        if self._remote_nodes.format_gate.is_in_use(RETENTION_FORMAT):
+            features.append(failure_facts.FEATURE)
+        return features
 
     def node_stats(self) -> NodeStats:
         """Return the statistics for STATS and ``/metrics``, except for those of individual queues.

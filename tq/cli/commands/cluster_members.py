@@ -33,7 +33,7 @@ from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import legacy_text
-from tq.model.enums import NOT_TRIED, MembershipStatus, join_names
+from tq.model.enums import MembershipStatus, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
     describe_copy_progress,
@@ -416,4 +416,4 @@ def _is_untried(node: Mapping[str, Any]) -> bool:
     """Return whether a member has yet to finish its first attempt to connect to the node."""
     if "is_untried" in node:
         return bool(node["is_untried"])
-    return node.get("reason") == NOT_TRIED or legacy_text.is_untried_from_member(str(node.get("reason")))
+    return legacy_text.is_untried(str(node.get("reason")))

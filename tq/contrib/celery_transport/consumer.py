@@ -53,7 +53,7 @@ WORKER_LOST_ERROR: Final = (
 )  # fmt: skip
 """The error stored for a task whose worker died after an early acknowledgement.
 
-Result backends of all releases compare this text, so it must not change.
+Result backends up to 0.4.0 compare this text, so it must not change.
 """
 
 log = logging.getLogger("tq.contrib.under_celery.intake")  # logging configurations use this name

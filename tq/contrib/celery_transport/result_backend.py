@@ -552,14 +552,17 @@ class Results(KeyValueStoreBackend):
             return None  # The result was deleted with ``forget``.
         if stored is not None and (final := self._decode_if_final(stored)) is not None:
             return final  # Celery has stored the result in the meantime.
-        # "poison" means that the task crashed its workers too often. A single crash is recognized by the error's type
-        # and message.
-        has_worker_died = task.reason == "poison" or tuple(task.error or ())[:2] == WORKER_LOST_ERROR[:2]
+        # "poison" means that the task crashed its workers too often. A single crash is recognized by the error's type,
+        # and by the missing traceback, which an error that Celery reported would have.
+        last_error = AttemptError.decode(task.error) if task.error else None
+        has_worker_died = task.reason == "poison" or (
+            last_error is not None and last_error.type == WORKER_LOST_ERROR[0] and not last_error.traceback
+        )
         was_reported = task.state == "dead" and not has_worker_died
         if was_reported or task.state not in CELERY_OUTCOMES or _is_ignored(task):
             return None
         status, error = CELERY_OUTCOMES[task.state]
-        message = AttemptError.decode(task.error).message if task.error else task.state
+        message = task.state if last_error is None else last_error.message
         return {"status": status, "result": error(message), "traceback": None, "children": [], "task_id": task_id}
 
 

@@ -62,6 +62,7 @@ def is_missing_table(error: Exception) -> bool:
     states = {
         getattr(candidate, name, None) for candidate in (error, error.__cause__) for name in ("sqlstate", "pgcode")
     }
+    # SQLite reports a missing table with its generic code, SQLITE_ERROR, so only the message identifies it.
     return "42P01" in states or "no such table" in str(error)
 
 

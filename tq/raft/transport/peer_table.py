@@ -21,7 +21,7 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.model.enums import NOT_TRIED
+from tq.model.legacy_text import NOT_TRIED
 from tq.model.status import PeerState
 from tq.raft.transport.handshake import Side
 from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator, Rejection
@@ -76,6 +76,7 @@ class OutboundPeer:
     backoff: ReconnectBackoff
     connection: ConnectionHandle | None = None
     reason: str = NOT_TRIED  # why the peer is unreachable
+    has_failed: bool = False  # an attempt or a connection has ended with a reason
     is_refused: bool = False  # the peer's address refused the last attempt
     is_active: bool = False  # an attempt is in progress or a connection is open
     is_leaving: bool = False  # remove this peer when its connection or connection attempt ends
@@ -197,6 +198,18 @@ class PeerTable:
         """
         return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
+    @property
+    def has_untried_peer(self) -> bool:
+        """Whether the first attempt to connect to some peer has no result yet."""
+        return any(
+            not outbound.has_failed and self._get_usable(peer) is None for peer, outbound in self._outbound.items()
+        )
+
+    def find_failure(self, peer: str) -> str | None:
+        """Return why the latest failed attempt or connection to a peer ended, or None if none has failed."""
+        outbound = self._outbound.get(peer)
+        return outbound.reason if outbound is not None and outbound.has_failed else None
+
     def statistics(self) -> dict[str, PeerState]:
         """Return each peer's reachability, the reason if it is unreachable, its queued bytes and its
         dropped messages.
@@ -275,7 +288,8 @@ class PeerTable:
         outbound.is_refused, outbound.is_active = is_refused, False
         # Log the loss of a working connection, but a repeated failure only if its reason has changed.
         should_log = reason is not None and (was_usable or reason != outbound.reason)
-        outbound.reason = reason or outbound.reason
+        if reason:
+            outbound.reason, outbound.has_failed = reason, True
         if was_usable:
             self._on_change(peer, False)
         self._notify_if_exited(peer)

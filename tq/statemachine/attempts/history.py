@@ -1,8 +1,8 @@
 """The history of a task's attempts.
 
 Each attempt has one row, except for a successful one, which the task's header describes. A row is the CBOR array
-``[kind, fence, attempt, started_ms, ended_ms, worker, outcome | None, error | None, times]``. ``outcome`` is what the
-worker reported, or None if the broker ended the attempt.
+``[kind, fence, attempt, started_ms, ended_ms, worker, outcome | None, error | None, times, facts?]``. ``outcome`` is
+what the worker reported, or None if the broker ended the attempt. ``facts`` are the worker's ``FailureFacts``.
 
 A rejected stale outcome also gets a row. Its ``started_ms`` is 0, and ``worker`` is the sender if its session is open.
 Repeating the same outcome only increases ``times``. A task has at most STALE_ROWS_MAX such rows, so that a worker that
@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tq import limits
-from tq.model import cbor
+from tq.model import cbor, legacy_text
 from tq.model.failure_facts import FailureFacts
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.table_scan import scan_range
@@ -41,14 +41,21 @@ COMPLETED: Final = "completed"  # Never stored. Views derive this row from the h
 
 # The indexes of the fields in a row.
 ROW_KIND, ROW_FENCE, ROW_ATTEMPT, ROW_STARTED_MS, ROW_ENDED_MS = range(5)
-ROW_WORKER, ROW_OUTCOME, ROW_ERROR, ROW_TIMES = range(5, 9)
+ROW_WORKER, ROW_OUTCOME, ROW_ERROR, ROW_TIMES, ROW_FACTS = range(5, 10)
 
 STALE_ROWS_MAX: Final = 8  # Per task. Further stale outcomes are only counted in the header.
 _PAGE_ROWS: Final = 4
 _ROW_COST_BYTES: Final = 4 * limits.KIB  # What deleting one row costs against an entry's read budget.
 
 
-def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error: list[str] | None) -> None:
+def record(
+    ctx: ApplyContext,
+    task: Task,
+    kind: str,
+    outcome: int | None,
+    error: list[str] | None,
+    facts: list[Any] | None = None,
+) -> None:
     """Append the row for the attempt that is ending now. The caller saves the task.
 
     ``kind`` is how the attempt ended, such as FAILED. ``outcome`` is what the worker reported, or None if the broker
@@ -56,7 +63,7 @@ def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error:
     """
     times = 1  # The repeat count. It grows only in the rows that record late, rejected reports.
     row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, times]
-    _append(ctx.txn, task, row)
+    _append(ctx.txn, task, row if facts is None else [*row, facts])
 
 
 def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:
@@ -116,8 +123,10 @@ def failure_facts(row: list[Any] | None) -> FailureFacts:
     """Return what the worker reported about the row's error. Without an error, the facts are empty."""
     if row is None or row[ROW_ERROR] is None:
         return FailureFacts()
+    if len(row) > ROW_FACTS:
+        return FailureFacts(*row[ROW_FACTS])
     _type, _message, traceback = row[ROW_ERROR]
-    return FailureFacts.decode(traceback)
+    return legacy_text.read_failure_facts(traceback)
 
 
 def count_dropped(task: Task) -> int:

@@ -17,7 +17,15 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FOLLOW, LIMITED, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
-from tq.model.positions import FAIL_ERROR, FAIL_RETRY_AFTER_MS, ITEM_ID, ITEM_OUTCOME, WAIT_AWAITED, WAIT_MADE_PROGRESS
+from tq.model.positions import (
+    FAIL_ERROR,
+    FAIL_FACTS,
+    FAIL_RETRY_AFTER_MS,
+    ITEM_ID,
+    ITEM_OUTCOME,
+    WAIT_AWAITED,
+    WAIT_MADE_PROGRESS,
+)
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
@@ -244,7 +252,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return result is None or result == cbor.dumps(body)
     row = history.find_report(ctx.txn, task, fence, outcome)
     assert row is not None
-    _kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, _times = row
+    _kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, *_ = row
     is_latest_attempt = task.fence == fence and task.attempt + task.snoozes > 0  # A manual retry resets both counts.
     delay_ms = task.due_ms - reported_ms if is_latest_attempt and task.state is State.SCHEDULED else None
     # The body is the requested delay. A recorded error means that the snooze was counted as a failure.
@@ -252,7 +260,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return delay_ms is None or error is not None or delay_ms == _snooze_delay_ms(task, body)
     if outcome != Outcome.FAIL:
         return True
-    reported_error, _permanent, retry_after_ms, *_optional_flag = body
+    reported_error, _permanent, retry_after_ms, *_ = body
     # A leader "packs" an error by moving the excess of a long message into the traceback. An older leader does not, so
     # compare both forms.
     if (
@@ -276,19 +284,20 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
 def _final_reason(body: list[Any]) -> Reason:
     """Return why a reported failure must not be retried, or ``Reason.NONE`` if it may be.
 
-    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag. For a permanent failure, the reason
+    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag, which may be None.
+    For a permanent failure, the reason
     is:
 
     - PERMANENT without the flag: the application gave up.
     - UNMET if the flag is true: a task that this one awaited did not complete.
     - FUTILE if the flag is false: tq determined that another attempt would fail in the same way.
     """
-    _error, permanent, _retry_after_ms, *optional_flag = body
+    _error, permanent, _retry_after_ms, is_unmet, *_ = *body, None
     if not permanent:
         return Reason.NONE
-    if not optional_flag:
+    if is_unmet is None:
         return Reason.PERMANENT
-    return Reason.UNMET if optional_flag[0] else Reason.FUTILE
+    return Reason.UNMET if is_unmet else Reason.FUTILE
 
 
 def _apply_outcome(
@@ -310,7 +319,8 @@ def _apply_outcome(
         signals.forward_unread(ctx, task)
     elif outcome is Outcome.FAIL:
         fail(
-            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, item_index, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS]
+            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, item_index, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS],
+            facts=body[FAIL_FACTS] if len(body) > FAIL_FACTS else None,
         )  # fmt: skip
     elif outcome is Outcome.SNOOZE:
         _snooze(ctx, task, body, random_bits, item_index)

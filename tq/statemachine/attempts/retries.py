@@ -7,7 +7,7 @@ one batch are not all retried together. All arithmetic uses integers, so every n
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import Retry
@@ -36,6 +36,7 @@ def fail(
     *,
     final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
+    facts: list[Any] | None = None,
 ) -> None:
     """Record a failed attempt, and schedule a retry or finish the task.
 
@@ -47,9 +48,10 @@ def fail(
         item_index: The attempt's index in its command, which gives each attempt in a batch a different jitter.
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
+        facts: The ``FailureFacts`` that the worker reported.
     """
     stored = error.to_stored(ctx.state_format) if isinstance(error, stored_text.BrokerError) else error
-    history.record(ctx, task, history_kind, outcome, stored)
+    history.record(ctx, task, history_kind, outcome, stored, facts)
     event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED
     error_type, message, _traceback = stored_text.render_attempt_error(stored, task.timeout_ms, stored_text.hide_all)
     emit(ctx, event_kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])

@@ -148,7 +148,7 @@ def _history_view(task: Task, rows: list[list[Any]], is_visible: VisibilityCheck
             # This exceeds 1 only if a worker repeated a report that was rejected as too late.
             "times": times,
         }
-        for outcome, fence, attempt, started, ended, worker, _, error, times in rows
+        for outcome, fence, attempt, started, ended, worker, _, error, times, *_facts in rows
     ]
     if task.state is State.COMPLETED:
         attempts.append(

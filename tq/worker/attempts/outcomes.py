@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
+from tq.model.failure_facts import REASON_CHARS_MAX, FailureFacts
 from tq.model.named_limits import uses_to_wire
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
@@ -26,6 +27,7 @@ from tq.protocol.outcomes import (
     build_error,
     build_failure,
     is_valid_content_type,
+    replace_surrogates,
 )
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
 from tq.worker.attempts.limit_requests import Uses
@@ -174,14 +176,18 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     # The traceback repeats the message, so shorten a long message there.
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
+    facts = None
     if give_up_reason and isinstance(give_up_reason, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
+        facts = FailureFacts(" ".join(replace_surrogates(give_up_reason[:REASON_CHARS_MAX]).splitlines()))
+    failure = FailureBody(
+        build_error(error_type_name(type(decisive)), message, trace), is_permanent, after_ms, facts=facts
+    )
     # tq sets ``may_fit_elsewhere`` on an error if a worker with another version of the code might be able to run the
     # task.
-    outcome = build_failure(
-        error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
+    return AttemptOutcome(
+        MISMATCHED if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else FAIL, failure.encode()
     )
-    return outcome._replace(kind=MISMATCHED) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000

@@ -15,7 +15,8 @@ from __future__ import annotations
 from contextvars import copy_context
 
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
-from tq.model.failure_facts import REPLAYED_ERROR
+from tq.model.failure_facts import FailureFacts
+from tq.model.legacy_text import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
@@ -150,7 +151,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
     # If the error is a step's stored error, explain why retrying the task will not help.
-    if context.step_log is not None and (name := context.step_log.errors.final_step_of(error)) is not None:
+    name = None if context.step_log is None else context.step_log.errors.final_step_of(error)
+    if name is not None:
         error.add_note(
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
             "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
@@ -163,11 +165,13 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
         charges_of(context).note_pause(original)
     if kind == FAIL and context.step_log is not None:
         decoded = FailureBody.decode(body)
+        if name is not None:
+            decoded = decoded._replace(facts=(decoded.facts or FailureFacts())._replace(is_replayed=True))
         failures = context.step_log.waits.failures_causing(error)
         if context.step_log.waits.is_from_waits(error):
             is_final = any(failure.is_final for failure in failures)
-            decoded = FailureBody(decoded.error, is_permanent=True, is_unmet=None if is_final else True)
-            body = decoded.encode()
+            decoded = decoded._replace(is_permanent=True, retry_after_ms=None, is_unmet=None if is_final else True)
+        body = decoded.encode()
         # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
         # first.
         if decoded.is_permanent or is_last_attempt(context):

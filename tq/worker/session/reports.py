@@ -18,6 +18,7 @@ from tq.errors import (
     TqError,
 )
 from tq.model.enums import FAIL
+from tq.model.failure_facts import FailureFacts
 from tq.protocol import messages as m
 from tq.protocol.outcomes import FailureBody, OutcomeItem
 from tq.worker.attempts.outcomes import replace_rejected_outcome
@@ -39,6 +40,7 @@ class OutcomeReporter:
         next_rid: Callable[[], int],
         log_event: Callable[[str, dict[str, Any]], None],
     ) -> None:
+        self.supports_facts = False  # Whether the current broker accepts ``FailureFacts``.
         self._reports = reports
         self._attempts = attempts
         self._statistics = statistics
@@ -52,7 +54,16 @@ class OutcomeReporter:
         outcome based on the lease's fencing token, so ``session`` need not be open.
         """
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
-        messages += [m.TaskResult(rid, session, list(map(list, items))) for rid, items in batches]
+        for rid, items in batches:
+            rows = [
+                [id, fence, kind, self._fit_failure(body) if kind == FAIL else body] for id, fence, kind, body in items
+            ]
+            messages.append(m.TaskResult(rid, session, rows))
+
+    def _fit_failure(self, body: list[Any]) -> list[Any]:
+        """Remove the facts for an older broker. Otherwise send even empty ones, or it would search the traceback."""
+        failure = FailureBody.decode(body)
+        return failure._replace(facts=(failure.facts or FailureFacts()) if self.supports_facts else None).encode()
 
     def on_reply(self, reply: m.ResultReply) -> None:
         """Handle the broker's reply to a batch of task outcomes, and stop renewing the leases of those tasks.

@@ -102,7 +102,7 @@ def test_group_with_one_error_is_unwrapped() -> None:
 
 
 def test_fatal_decides_in_a_group_but_other_verdicts_do_not() -> None:
-    _outcome, (error, permanent, _after) = caught(ExceptionGroup("x", [ValueError("a"), Fatal("never")]))
+    _outcome, (error, permanent, *_) = caught(ExceptionGroup("x", [ValueError("a"), Fatal("never")]))
     assert (error[:2], permanent) == (["tq.verdicts.Fatal", "never"], True)
     _outcome, (error, permanent, after_ms) = caught(ExceptionGroup("x", [ValueError("a"), Snooze(2)]))
     assert (error[0], permanent, after_ms) == ("ExceptionGroup", False, None)
