@@ -447,10 +447,9 @@ def _handle_indexes(workflow: AnyWorkflow) -> list[int]:
 def _derive_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[str]:
     """Return an ID for each task and group of a workflow, computed so that every replay gets the same IDs.
 
-    A task keeps an ID that the user gave it. ``chosen`` holds the user's options for that task.
+    A node keeps its explicit ID.
     """
-    explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in workflow.nodes]
-    return [id or _derive_id(operation, index) for index, id in enumerate(explicit_ids)]
+    return [node.explicit_id or _derive_id(operation, index) for index, node in enumerate(workflow.nodes)]
 
 
 def _derive_id(operation: DurableOperation, index: int) -> str:

@@ -85,6 +85,11 @@ class TaskNode:
         return self.task.name
 
     @property
+    def explicit_id(self) -> str | None:
+        """The task's ``id`` option, or None if tq chooses its ID."""
+        return self.task.chosen.get("id")
+
+    @property
     def call(self) -> TaskCall:
         """The call without its options. A group marker is not part of the name of the parameter for a result."""
         result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
@@ -150,6 +155,7 @@ class GroupNode:
         members: The indexes of the nodes whose results form the group's result.
         steps: The indexes of intermediate nodes, which the group only waits for. See ``GroupSpec``.
         failed: The policy for failed members. See ``group``.
+        explicit_id: The ID that the workflow's idempotency key determines, or None if it has no key.
     """
 
     name: str
@@ -158,6 +164,7 @@ class GroupNode:
     result_hint: Any
     failed: str
     role: Role = Role.STEP
+    explicit_id: str | None = None
 
     def shift(self, offset: int, _default_after: tuple[int, str] | None, _shared_count: int = 0) -> GroupNode:
         """Return a copy of this group for use in a larger workflow, where ``offset`` more nodes precede its nodes.

@@ -111,14 +111,13 @@ def _cancel_partial_submission(app: AppInterface, nodes: Nodes, ids: Sequence[st
 
     Later nodes are cancelled first. Otherwise, cancelling an earlier node could start a node that depends on it.
 
-    Group members are not listed, because cancelling a group cancels its members. Tasks with an ID that the user chose
-    are not cancelled, because that ID may belong to a task that already existed.
+    Group members are not listed, because cancelling a group cancels its members. Nodes with an explicit ID are not
+    cancelled, because that ID may belong to a task or group that already existed.
     """
     to_cancel = [
         ids[index]
         for index in sorted(indexes, reverse=True)
-        if nodes[index].role is not Role.MEMBER
-        and not (isinstance(node := nodes[index], TaskNode) and node.task.chosen.get("id"))
+        if nodes[index].role is not Role.MEMBER and not nodes[index].explicit_id
     ]
     try:
         yield client_call(app, Client.cancel_many, to_cancel)

@@ -35,6 +35,7 @@ from tq.app.options import Options
 from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.list_types import group_result_type
 from tq.app.workflows.handles import FailurePolicy, GroupHandle, WorkflowHandle, check_failure_policy
+from tq.app.workflows.idempotency import with_idempotency_key
 from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Nodes, NodeTask, Role, TaskNode
 from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import to_bytes
@@ -256,33 +257,37 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
         value: R_co = submit_and_wait(self, timeout)
         return value
 
-    def submit(self) -> WorkflowHandle[R_co]:
+    def submit(self, *, idempotency_key: str | None = None) -> WorkflowHandle[R_co]:
         """Submit the workflow without waiting for it to finish.
 
         A workflow of up to 1,000 tasks is submitted atomically. A larger one takes several requests. If one of those
         requests fails, the tasks that were already submitted are cancelled. The exception is a workflow that a durable
         task submits: its submitted tasks are kept, and the durable task's next attempt submits the rest.
 
+        Args:
+            idempotency_key: A key that makes the submission safe to repeat. Submitting the same workflow with the same
+                key returns a handle for the existing one. The workflow can have at most 1,000 tasks.
+
         Returns:
             A ``WorkflowHandle``, or a ``GroupHandle`` if the workflow ends in a group.
 
         Raises:
-            InvalidRequest: A task has an invalid argument or option.
+            InvalidRequest: A task has an invalid argument or option, or the workflow is too large for a key.
             PayloadTooLarge: A task's serialized arguments exceed the size limit.
-            Conflict: An ID or idempotency key already belongs to a task with different content.
+            Conflict: An ID or idempotency key already belongs to a different task or workflow.
             QueueFull: A queue has reached its maximum length.
             Backpressure: The broker is overloaded.
             BrokerUnavailable: No broker responded in time.
         """
         from tq.app.durable.submits import submit
 
-        return submit(self)
+        return submit(self._with_key(idempotency_key))
 
-    async def asubmit(self) -> WorkflowHandle[R_co]:
+    async def asubmit(self, *, idempotency_key: str | None = None) -> WorkflowHandle[R_co]:
         """Submit the workflow from a trio or asyncio coroutine. See ``submit``."""
         from tq.app.durable.submits import asubmit
 
-        return await asubmit(self)
+        return await asubmit(self._with_key(idempotency_key))
 
     def submit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
         """Submit the workflow into a running task's group. This implements ``current().group.submit``."""
@@ -363,12 +368,14 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
 
     # ---- Internal ------------------------------------------------------------------------------------
 
+    def _with_key(self, idempotency_key: str | None) -> Workflow[R_co]:
+        return self if idempotency_key is None else type(self)(with_idempotency_key(self.nodes, idempotency_key))
+
     def new_ids(self) -> list[str]:
         """Return an ID for each task or group in the workflow: the task's ``id`` option if it has one, or else a new
         ID.
         """
-        # `chosen` holds the options that were set for the task.
-        explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
+        explicit_ids = [node.explicit_id for node in self.nodes]
         return [
             explicit or generated
             for explicit, generated in zip(explicit_ids, self.app.client.new_ids(len(explicit_ids)), strict=True)
@@ -446,13 +453,13 @@ class Group(Workflow[list[T]]):
         """
         return super().then(step, *args, **kwargs)
 
-    def submit(self) -> GroupHandle[T]:
+    def submit(self, *, idempotency_key: str | None = None) -> GroupHandle[T]:
         """Submit the group without waiting, and return a ``GroupHandle``. See ``Workflow.submit`` for exceptions."""
-        return super().submit()  # type: ignore[return-value]
+        return super().submit(idempotency_key=idempotency_key)  # type: ignore[return-value]
 
-    async def asubmit(self) -> GroupHandle[T]:
+    async def asubmit(self, *, idempotency_key: str | None = None) -> GroupHandle[T]:
         """Submit the group from a trio or asyncio coroutine, and return a ``GroupHandle``."""
-        return await super().asubmit()  # type: ignore[return-value]
+        return await super().asubmit(idempotency_key=idempotency_key)  # type: ignore[return-value]
 
     def submit_by(self, task: AttemptRef) -> GroupHandle[T]:
         """Submit this group as a member of the group that the running ``task`` belongs to."""

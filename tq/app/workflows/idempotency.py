@@ -1,0 +1,85 @@
+"""One idempotency key for a whole workflow, built from the keys of its tasks.
+
+The broker compares each task with the one that holds its key. That alone would let a chain that has grown run its new
+tail, so the tasks also get a header with a digest of the workflow's structure. The digest omits the arguments, because
+a codec may encode equal values differently (``tq/app/duplicates.py``).
+
+A task with its own key or ID is left as it is, because other workflows may share it, and the header would make it
+conflict with them. Its key or ID is part of the digest instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from hashlib import blake2b
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.app.workflows.nodes import GroupNode, Nodes, TaskNode
+from tq.app.workflows.submit import BATCH_BYTES_MAX
+from tq.client.ids import to_bytes, to_text
+from tq.errors import InvalidRequest
+from tq.model.enums import WORKFLOW_HEADER
+
+KEY_CHARS_MAX: Final = limits.KEY_CHARS_MAX - len(f"#{limits.BATCH_TASKS_MAX - 1}")
+_NOT_ATOMIC: Final = "because it cannot be submitted in one atomic request. Submit it from a durable task with that key"
+
+
+def with_idempotency_key(nodes: Nodes, key: str) -> Nodes:
+    """Return nodes that the broker recognizes when they are submitted again. Raises ``InvalidRequest``."""
+    if not isinstance(key, str) or not 0 < len(key) <= KEY_CHARS_MAX:
+        raise InvalidRequest.of("idempotency_key", key, f"must be a string of 1 to {KEY_CHARS_MAX} characters")
+    tasks = {index: node for index, node in enumerate(nodes) if isinstance(node, TaskNode)}
+    if len(nodes) > 1:
+        _check_atomic(tasks.values())
+    own_names = {index: _own_name(node) for index, node in tasks.items()}
+    structure = _digest([[_describe(node), own_names.get(index)] for index, node in enumerate(nodes)]).hex()
+    # Only the tasks that take the key are numbered, so that any two workflows with this key collide at KEY#0.
+    numbers = {index: number for number, index in enumerate(index for index in tasks if own_names[index] is None)}
+
+    def convert(index: int, node: TaskNode | GroupNode) -> TaskNode | GroupNode:
+        if isinstance(node, GroupNode):
+            # The broker finds a repeated group through its members, but not if it is empty or they were purged.
+            return attrs.evolve(node, explicit_id=to_text(_digest([key, structure, index])))
+        if numbers and index not in numbers:
+            return node
+        task = node.task.options(headers={**(node.task.chosen.get("headers") or {}), WORKFLOW_HEADER: structure})
+        return attrs.evolve(node, task=task.options(idempotency_key=f"{key}#{numbers[index]}") if numbers else task)
+
+    return tuple([convert(index, node) for index, node in enumerate(nodes)])
+
+
+def _check_atomic(tasks: Collection[TaskNode]) -> None:
+    """Reject a workflow that needs several requests. If one failed, a repeat would find the others' tasks cancelled."""
+    if len(tasks) > limits.BATCH_TASKS_MAX:
+        raise InvalidRequest(
+            f"a workflow of {len(tasks):,} tasks cannot have an idempotency key (the limit is "
+            f"{limits.BATCH_TASKS_MAX:,}), {_NOT_ATOMIC}",
+            detail={"field": "idempotency_key"},
+        )
+    size = sum([len(node.task.call(node.args, node.kwargs, node.call.result_to).payload) for node in tasks])
+    if size >= BATCH_BYTES_MAX:
+        raise InvalidRequest(
+            f"a workflow with {size:,} bytes of arguments cannot have an idempotency key (it must have fewer than "
+            f"{BATCH_BYTES_MAX:,}), {_NOT_ATOMIC}",
+            detail={"field": "idempotency_key"},
+        )
+
+
+def _own_name(node: TaskNode) -> str | None:
+    """Return the ID or idempotency key that the user gave a task, or None."""
+    id = node.explicit_id
+    return node.task.chosen.get("idempotency_key") if id is None else to_bytes("id", id).hex()
+
+
+def _describe(node: TaskNode | GroupNode) -> list[Any]:
+    if isinstance(node, GroupNode):
+        return [node.name, node.members, node.steps, node.failed]
+    return [node.name, node.task.queue, node.after, node.result_to]
+
+
+def _digest(value: list[Any]) -> bytes:
+    return blake2b(json.dumps(value).encode(), digest_size=limits.ID_BYTES).digest()
