@@ -20,14 +20,17 @@ class Permission(enum.IntFlag):
     WORK = 4  # Claim tasks and report their outcomes.
     OPERATE = 8  # Retry, purge and pause, which affect other clients' tasks.
     ADMIN = 16  # Manage API keys and the cluster, and read the audit log.
+    SCHEDULE = 32  # Manage the schedules whose name and queue match the key's patterns, unless code declares them.
 
 
 ALL: Final = Permission.SUBMIT | Permission.READ | Permission.WORK | Permission.OPERATE | Permission.ADMIN
+"""The permissions of an administrator. OPERATE allows all that SCHEDULE does, and older releases reject that name."""
 NONE: Final = Permission(0)
 NAMES: Final = {permission.name.lower(): permission for permission in Permission if permission.name}
 
 ROLES: Final = {
     "app": Permission.SUBMIT | Permission.READ,
+    "scheduler": Permission.SUBMIT | Permission.READ | Permission.SCHEDULE,
     "worker": Permission.WORK | Permission.SUBMIT,
     "viewer": Permission.READ,
     "operator": Permission.SUBMIT | Permission.READ | Permission.OPERATE,
@@ -36,7 +39,7 @@ ROLES: Final = {
 
 
 def from_names(names: Iterable[str]) -> Permission:
-    """Combine permissions by name, where ``admin`` implies all others. Raises KeyError for an unknown name."""
+    """Combine permissions by name, where ``admin`` gives ``ALL``. Raises KeyError for an unknown name."""
     permissions = NONE
     for name in names:
         permissions |= NAMES[name]

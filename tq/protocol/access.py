@@ -20,7 +20,7 @@ from tq.auth.permissions import Permission
 from tq.errors import TqError
 from tq.model import task_spec
 
-SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
+SUBMIT, READ, WORK, OPERATE, ADMIN, SCHEDULE = Permission
 WORKER_ACTION: Final = "running a worker"
 ALL_QUEUES_LABEL: Final = "all queues"
 """Stands for the queues of a filter that has no queue. It appears in the error message."""

@@ -25,7 +25,18 @@ from tq.model.explain_facts import WireFacts
 from tq.model.named_limits import FIRST_REQUEST, LimitView
 from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
-from tq.protocol.access import ADMIN, OPERATE, READ, SUBMIT, WORK, WORKER_ACTION, AccessRule, filter_queues, task_queues
+from tq.protocol.access import (
+    ADMIN,
+    OPERATE,
+    READ,
+    SCHEDULE,
+    SUBMIT,
+    WORK,
+    WORKER_ACTION,
+    AccessRule,
+    filter_queues,
+    task_queues,
+)
 from tq.protocol.outcomes import LOG_BYTES_MAX
 
 PROTOCOL_VERSION = 1
@@ -1460,7 +1471,7 @@ class Crons(Request):
     """
 
     TYPE = 0x20
-    ACCESS = AccessRule(READ | OPERATE, "listing schedules")
+    ACCESS = AccessRule(READ | OPERATE | SCHEDULE, "listing schedules")
     SERVED_BY = ANY_NODE
     LATER = 2
     rid: Rid
@@ -1494,7 +1505,7 @@ class SetCron(Request):
     """
 
     TYPE = 0x21
-    ACCESS = AccessRule(OPERATE, "changing a schedule")
+    ACCESS = AccessRule(OPERATE | SCHEDULE, "changing a schedule")
     SERVED_BY = LEADER
     rid: Rid
     operation: Id

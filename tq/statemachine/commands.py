@@ -816,6 +816,11 @@ class KeyCreate(Command, Auditable):
     rate: f.Rate
     by: f.Text
 
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has all the key's permissions."""
+        return RETENTION_FORMAT if "schedule" in self.permissions else self.SINCE
+
     def audit_record(self) -> AuditRecord:
         return "key.create", {
             "key": self.key,

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from tq.auth.permissions import ALL, ALL_QUEUES, NAMES, ROLES, Permission, QueueScope, from_names, names_of
+from tq.auth.permissions import ALL, ALL_QUEUES, NAMES, ROLES, QueueScope, from_names, names_of
 
 
 def test_admin_implies_all_permissions() -> None:
     assert from_names(["admin"]) == ALL == ROLES["admin"]
-    assert all(permission in ALL for permission in Permission)
+    assert names_of(ALL) == ["submit", "read", "work", "operate", "admin"]  # Older releases accept only these.
     assert names_of(from_names(["read", "submit"])) == ["submit", "read"]
     assert from_names([]) == 0
     with pytest.raises(KeyError):
         from_names(["fly"])
-    assert list(NAMES) == ["submit", "read", "work", "operate", "admin"]
+    assert list(NAMES) == ["submit", "read", "work", "operate", "admin", "schedule"]
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,15 @@ class Principal:
     rate: int | None = None
     secret_hash: bytes = attrs.field(default=b"", repr=False)
 
+    @property
+    def is_scheduler(self) -> bool:
+        """Whether the client manages only its own schedules, unlike an operator."""
+        return Permission.SCHEDULE in self.permissions and Permission.OPERATE not in self.permissions
+
+    def may_see_schedule(self, name: str, queue: str) -> bool:
+        """Return whether the client may see a schedule. Schedulers can share a queue, so the name must match too."""
+        return queue in self.queues and (name in self.queues or not self.is_scheduler)
+
 
 UNRESTRICTED: Final = Principal("", None, ALL)
 """A client without a key, on a node that does not require keys. Its requests skip authorization."""

@@ -273,7 +273,7 @@ class ReadHandlers:
         A request with a limit gets one page. Any other request gets all schedules that ``message.name`` selects. The
         reply is built by a generator that yields regularly, so that the broker can serve other clients in between.
         """
-        rid, queues = message.rid, requester.principal.queues
+        rid, principal = message.rid, requester.principal
 
         def build_reply() -> Iterator[None]:
             if message.limit is not None:
@@ -283,7 +283,7 @@ class ReadHandlers:
             txn, now_ms = self._replica.txn, self._replica.log_time.now_ms()
             for schedule in crons.select(txn, message.name):
                 row = show_cron(txn, schedule, now_ms)
-                if row["queue"] in queues:
+                if principal.may_see_schedule(schedule.name, row["queue"]):
                     rows.append((schedule.name, cbor.dumps(row)))
                     if len(rows) % CRONS_PER_CHUNK == 0:
                         yield
@@ -305,15 +305,13 @@ class ReadHandlers:
         The reply's cursor is the last name that was examined, or None on the last page. This generator yields
         regularly, so that the broker can serve other clients in between.
         """
-        queues, now_ms = requester.principal.queues, self._replica.log_time.now_ms()
+        principal, now_ms = requester.principal, self._replica.log_time.now_ms()
         names = yield from self._cron_names.names_after(message.after)
         rows: list[dict[str, Any]] = []
         size, last = 0, ""
         for scanned, last in enumerate(names, 1):
             schedule = crons.find(self._replica.txn, last)
-            # ``plan.task`` is the encoded task that the schedule submits. Its queue determines who may see the
-            # schedule.
-            if schedule is not None and parse(schedule.plan.task).queue in queues:
+            if schedule is not None and principal.may_see_schedule(last, parse(schedule.plan.task).queue):
                 rows.append(show_cron(self._replica.txn, schedule, now_ms))
                 size += len(schedule.plan.task)
             if len(rows) == limit or scanned == CRONS_SCANNED_MAX or size > limits.LIST_READ_BYTES_MAX:

@@ -8,6 +8,7 @@ interpret them.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -16,21 +17,21 @@ import attrs
 from tq import limits
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
-from tq.broker.authz.queue_filter import check_queues, merge_hidden, scope_operation_id
+from tq.broker.authz.queue_filter import check_new_id, check_queues, merge_hidden, scope_operation_id
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
 from tq.broker.core.handler_table import handles
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import check_batch_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
-from tq.errors import Conflict, InvalidRequest, TqError, Unsupported, to_wire
+from tq.errors import Conflict, InvalidRequest, PermissionDenied, TqError, Unsupported, to_wire
 from tq.model import cron
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.protocol.access import restricted_names
 from tq.statemachine import commands
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.schedules import crons
+from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.schedules.crons import Schedule
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.store.txn import ReadTxn
@@ -52,6 +53,8 @@ class CronHandlers:
     _auditor: Auditor
     _pending_queues: dict[str, list[str]] = attrs.field(factory=dict)
     """The queues of the schedules that are proposed but not yet applied, by schedule name."""
+    _pending_declarations: Counter[str] = attrs.field(factory=Counter)
+    """The names of the schedules whose declaration by a worker is proposed but not yet applied."""
 
     @handles(m.SetCron)
     def change(self, requester: Requester, message: m.SetCron) -> None:
@@ -64,8 +67,24 @@ class CronHandlers:
             allowed = ", ".join(sorted(ARGUMENTS[change] | {"by"}))
             raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {allowed}")
         actor = requester.principal.name or str(arguments.get("by") or requester.peer)
+        principal = requester.principal
+        if principal.is_scheduler and name not in principal.queues:
+            raise PermissionDenied(
+                f"API key {principal.key} ({principal.name}) can manage only schedules whose name matches "
+                f"{', '.join(principal.queues.patterns)}, but this request is for {name!r}. Use a matching name"
+            )
         if self._is_name_in_hidden_queue(requester, name):
             raise _name_conflict() if change == "set" else crons.not_found(name)
+        if principal.is_scheduler and (
+            name in self._pending_declarations or app_declared.is_declared(self._replica.txn, name)
+        ):
+            raise PermissionDenied(
+                f"schedule {name!r} is declared in an app's code, so changing it requires the operate permission. "
+                "Change the code, or use a key with that permission",
+                detail={"needed": ["operate"]},
+            )
+        if change == "run":
+            check_new_id(requester, message.operation)
         command, size = _build_command(message, actor, requester)
 
         def reply(_result: Any, index: int) -> m.Message:
@@ -117,12 +136,18 @@ class CronHandlers:
             # Insert the errors at their original positions among the results of the accepted schedules.
             return m.DeclareCronsReply(message.rid, index, merge_hidden(results, errors))
 
+        names, respond = Counter(name for name, _fields in accepted), make_responder(requester, message.rid, reply)
+
+        def on_applied(result: object, index: int = 0) -> None:
+            self._pending_declarations.subtract(names)
+            for name in names:
+                if not self._pending_declarations[name]:
+                    del self._pending_declarations[name]
+            respond(result, index)
+
         command = commands.CronsDeclare(message.session, accepted)
-        self._reserve_names(
-            accepted,
-            lambda done: self._propose(command, 1 + len(accepted), size, done),
-            make_responder(requester, message.rid, reply),
-        )
+        self._reserve_names(accepted, lambda done: self._propose(command, 1 + len(accepted), size, done), on_applied)
+        self._pending_declarations.update(names)
 
     def _is_name_in_hidden_queue(self, requester: Requester, name: str) -> bool:
         """Return whether a schedule with this name exists, or is about to exist, in a queue that is hidden from the

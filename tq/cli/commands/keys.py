@@ -121,8 +121,9 @@ def create(
         typer.Option(
             "--role",
             metavar="|".join(ROLES),
-            help="The key's permissions: app (submit and read tasks), worker (run and submit tasks), viewer (read "
-            "only), operator (app permissions, plus operations such as pausing queues) or admin (everything).",
+            help="The key's permissions: app (submit and read tasks), scheduler (app permissions, plus its own "
+            "schedules), worker (run and submit tasks), viewer (read only), operator (app permissions, plus "
+            "operations such as pausing queues) or admin (everything).",
         ),
     ] = "app",
     field_values: Any = None,

@@ -13,7 +13,7 @@ import attrs
 from tq import limits
 from tq.auth import api_keys, passwords
 from tq.auth.api_keys import ApiKey
-from tq.auth.permissions import ROLES, from_names, names_of
+from tq.auth.permissions import NAMES, ROLES, from_names, names_of
 from tq.client.effects import Operation
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import absolute_ms, check_integer, check_text, check_texts, duration_ms
@@ -67,9 +67,8 @@ class KeyInfo:
     @property
     def role(self) -> str:
         """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
-        # `admin` implies every permission that this client knows. Others, from a newer broker, are ignored.
-        known_names = names_of(from_names(["admin"]))
-        permissions = from_names(name for name in self.permissions if name in known_names)
+        # Permissions that only a newer broker knows are ignored.
+        permissions = from_names(name for name in self.permissions if name in NAMES)
         return next(
             (role for role, role_permissions in ROLES.items() if role_permissions == permissions),
             ",".join(self.permissions),

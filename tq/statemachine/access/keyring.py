@@ -165,6 +165,10 @@ def create_key(ctx: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqErro
         check_name("name", command.name)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         _check_choices("permissions", command.permissions, permissions.NAMES)
+        if command.format > ctx.format:  # An older leader proposed the command, and older nodes reject it.
+            raise InvalidRequest.of(
+                "permissions", command.permissions, "`schedule` requires a newer tq version on every node"
+            )
         for pattern in command.queues:
             check_name("queues", pattern)
             if "*" in pattern[:-1]:

@@ -30,7 +30,7 @@ from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import Txn
+from tq.store.txn import ReadTxn, Txn
 
 
 def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
@@ -83,6 +83,14 @@ def on_session_end(ctx: ApplyContext, session: bytes) -> None:
     if declarations:
         ctx.txn.delete(Table.KEYS, keys.declared_by(session))
         _withdraw(ctx, declarations)
+
+
+def is_declared(txn: ReadTxn, name: str) -> bool:
+    """Return whether a worker declares this schedule, or its current definition came from a worker that has left."""
+    schedule, prefix = crons.find(txn, name), keys.declared(keys.cron_id(name))
+    if schedule is not None and not schedule.is_manual:
+        return True
+    return bool(txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1))
 
 
 def _read_declarations(txn: Txn, session: bytes) -> list[Any]:

@@ -18,6 +18,7 @@ from tq.web.api.tasks import TASK, State
 from tq.web.request_context import RequestContext
 
 CronName = Annotated[str, Name()]
+MANAGE: Final = Permission.OPERATE | Permission.SCHEDULE
 PAGE_SIZE: Final = 100
 _KINDS: Final = build_validators(SCHEDULE)
 SCHEDULE_OPTIONS: Final = {field.name: _KINDS[field.name] for field in attrs.fields(CronSpec) if field.name in _KINDS}
@@ -28,7 +29,7 @@ class Crons:
     items: list[CronInfo]
 
 
-@endpoint("GET", "/crons", Permission.READ | Permission.OPERATE)
+@endpoint("GET", "/crons", Permission.READ | MANAGE)
 async def list_crons(context: RequestContext) -> Crons:
     """List all schedules by name, with their next and last runs."""
     return Crons(await context.client.crons())
@@ -52,13 +53,13 @@ async def load_page(context: RequestContext, name: str, after: str) -> dict[str,
     }
 
 
-@endpoint("GET", "/crons/{name}", Permission.READ | Permission.OPERATE)
+@endpoint("GET", "/crons/{name}", Permission.READ | MANAGE)
 async def get_cron(context: RequestContext, name: CronName) -> CronInfo:
     """Return a schedule."""
     return await context.client.get_cron(name)
 
 
-@endpoint("PUT", "/crons/{name}", Permission.OPERATE)
+@endpoint("PUT", "/crons/{name}", MANAGE)
 async def set_cron(
     context: RequestContext,
     name: CronName,
@@ -74,19 +75,19 @@ async def set_cron(
     return await context.client.set_cron_spec(CronSpec(name, expression, task, tz, **when))
 
 
-@endpoint("DELETE", "/crons/{name}", Permission.OPERATE)
+@endpoint("DELETE", "/crons/{name}", MANAGE)
 async def remove_cron(context: RequestContext, name: CronName) -> None:
     """Delete a schedule. Tasks that it has already submitted are not affected."""
     await context.client.remove_cron(name)
 
 
-@endpoint("POST", "/crons/{name}/run", Permission.OPERATE, get_status=get_created_status, statuses=(200, 201))
+@endpoint("POST", "/crons/{name}/run", MANAGE, get_status=get_created_status, statuses=(200, 201))
 async def run_cron(context: RequestContext, name: CronName) -> State:
     """Submit a schedule's task now, even if an earlier run has not finished."""
     return State(await context.client.run_cron(name), "pending")
 
 
-@endpoint("POST", "/crons/{name}/pause", Permission.OPERATE)
+@endpoint("POST", "/crons/{name}/pause", MANAGE)
 async def pause_cron(
     context: RequestContext, name: CronName, reason: Annotated[str | None, Name(500)] = None
 ) -> CronInfo:
@@ -94,7 +95,7 @@ async def pause_cron(
     return await context.client.pause_cron(name, reason)
 
 
-@endpoint("POST", "/crons/{name}/resume", Permission.OPERATE)
+@endpoint("POST", "/crons/{name}/resume", MANAGE)
 async def resume_cron(context: RequestContext, name: CronName) -> CronInfo:
     """Resume a paused schedule."""
     return await context.client.resume_cron(name)
