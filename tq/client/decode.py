@@ -90,6 +90,8 @@ def task_info(row: TaskView, index: int) -> TaskInfo:
     values["fence"] = values.get("fence") or 0
     replacement = values.get("replaced_by")
     values["replaced_by"] = None if replacement is None else to_text(replacement)
+    if "awaited_by" in values:
+        values["awaited_by"] = tuple(map(to_text, values["awaited_by"]))
     values["progress"] = progress(values.get("progress"))
     _decode_durable_fields(values)
     values["index"] = index
@@ -146,6 +148,8 @@ def explanation(why: str, row: WireFacts) -> Explanation:
         facts["id"] = to_text(facts["id"])
     if facts.get("group") is not None:
         facts["group"] = to_text(facts["group"])
+    if "awaited_by" in facts:
+        facts["awaited_by"] = [to_text(id) for id in facts["awaited_by"]]
     # These facts are lists whose items start with a task ID.
     for name in ("depends_on", "waits_for", "failed_members", "dependents", "refused_undos", "failed_undos"):
         if name in facts:

@@ -440,6 +440,8 @@ class TaskInfo:
         divergence: Why the task is paused, or None if it is not. See ``Client.resolve``.
         running_steps: The steps that were running at the worker's latest heartbeat. Like ``progress``, they are known
             only to the leader.
+        awaited_by: The IDs of up to 20 durable tasks that submitted or awaited this task, its group or this promise.
+            Tasks in queues that your API key may not see are omitted. Listings leave this field empty.
     """
 
     id: str
@@ -487,6 +489,7 @@ class TaskInfo:
     durable_status: str | None = None
     divergence: DivergenceInfo | None = None
     running_steps: tuple[RunningStep, ...] = ()
+    awaited_by: tuple[str, ...] = ()
 
     @property
     def ended(self) -> bool:

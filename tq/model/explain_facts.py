@@ -102,6 +102,7 @@ class ExplainFacts(_CommonFacts[str], total=False):
     cancelling: bool
     headers: Any  # A map, or a list of [name, value] pairs.
     history_dropped: int
+    awaited_by: list[str]
     members: dict[str, int]  # A group's members by state, and the total.
     durable_status: str
     divergence: Any  # A ``DivergenceInfo``, which becomes a map in the JSON output.

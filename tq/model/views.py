@@ -125,6 +125,7 @@ class TaskView(BasicTaskFields, RequestedTaskFields, total=False):
     headers: dict[str, str]
 
     payload_start: bytes  # In listings and explanations: the first bytes of the payload.
+    awaited_by: list[bytes]  # With PART_HISTORY, unless empty: the durable tasks that submitted or awaited it.
     step: bool  # In a list of group members: whether this is an intermediate task of a chain.
 
     # An unfinished task that has a step history.

@@ -12,8 +12,10 @@ from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect,
 from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
+from tq.cli.output.causes import find_causes
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.divergence import Cause
+from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.views import AttemptError
 from tq.observability.task_advice import suggest_fixes
@@ -27,15 +29,23 @@ def register(app: typer.Typer) -> None:
 def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Explain why a task is in its current state, show its history, and suggest what to do next.
 
+    If the state is due to another task, such as a child that this task awaits or a parent that was cancelled, the
+    output follows those links to the cause.
+
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     env = get_env(context)
     with connect(context, common) as client:
         explanation = client.explain(filters.resolve_id(client, id))
         facts: ExplainFacts = render.to_json(explanation.facts)
-        next_steps = suggest_next_steps(facts, _fetch_workers(client, facts))
+        causes = find_causes(client, facts)
+        # A waiting task needs no action itself, so the advice is for the item that blocks it.
+        subject = causes[-1][1] if causes and facts["state"] not in FINAL_STATE_NAMES else facts
+        next_steps = suggest_next_steps(subject, _fetch_workers(client, subject))
     if common.output is not Format.TABLE:
-        render.print_document({"why": explanation.why, "next": next_steps, "facts": facts}, common.output)
+        links = [{"id": other["id"], "type": other["type"], "why": why} for why, other in causes]
+        document = {"why": explanation.why, "next": next_steps, "facts": facts, "causes": links}
+        render.print_document(document, common.output)
         return
     # The explanation starts with the state and a colon. Split it there, so that the state can be coloured.
     state, colon, rest = escape_line(hyphenate_ids(explanation.why).replace("\n", " ")).partition(":")
@@ -47,8 +57,13 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
     for timestamp, text in build_timeline(facts):
         prefix = f"  {_format_time(env, timestamp)}  "
         render.print_wrapped(env, prefix + sanitize(text.replace("\n", " ")), len(prefix))
-    if next_steps:
+    if next_steps or causes:
         render.print_styled(env)
+    if awaited_by := facts.get("awaited_by"):
+        render.print_wrapped(env, f"awaited by: {', '.join(awaited_by)}", 12)
+    for why, other in causes:
+        text = f"{other['type']} {other['id']} is {hyphenate_ids(why)}".replace("\n", " ")
+        render.print_wrapped(env, f"cause: {escape_line(text)}", 7)
     for text in next_steps:
         render.print_wrapped(env, f"next: {escape_line(text)}", 6)
     if common.verbose:

@@ -58,7 +58,7 @@ LIST_TERMINAL_COLUMNS = (
 )
 STATUS_FIELDS = (
     "id", "type", "queue", "priority", "state", "cancelling", "reason", "attempt", "attempts_max", "crashes", "fence",
-    "worker", "progress", "running_steps", "divergence", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *DISPLAYED_FIELDS,
+    "worker", "progress", "running_steps", "divergence", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "awaited_by", "tags", "headers", *DISPLAYED_FIELDS,
     "payload", "result", "error",
 )  # fmt: skip
 CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")

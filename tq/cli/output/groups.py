@@ -10,7 +10,7 @@ from tq.model.enums import STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
 
 FIELDS = (
-    "id", "name", "state", "cancelling", "reason", "members", "open", "group", "queues", "created_at", "ended_at"
+    "id", "name", "state", "cancelling", "reason", "members", "open", "group", "awaited_by", "queues", "created_at", "ended_at"
 )  # fmt: skip
 SUMMARY_COUNTS = frozenset({"total", "failed"})
 """The entries of a group's member counts that are totals rather than states."""

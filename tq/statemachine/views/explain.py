@@ -25,6 +25,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import explain_undo
+from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.explain_pending import describe_limit_wait, describe_pause, explain_pending
 from tq.statemachine.views.failures import find_last_error
 from tq.statemachine.views.group_view import explain_group
@@ -64,7 +65,9 @@ def explain(
         found_group = group.read(txn, id)
         if found_group is None:
             raise task_not_found(txn, id)
-        return explain_group(txn, found_group, now_ms, is_visible)
+        sentence, facts = explain_group(txn, found_group, now_ms, is_visible)
+        add_awaited_by(txn, found_group, facts, is_visible)
+        return sentence, facts
     task = t.unpack(id, raw)
     facts = cast(WireFacts, task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX, is_visible))
     state = task.state

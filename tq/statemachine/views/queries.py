@@ -24,6 +24,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import bulk_jobs, retention, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
+from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.explain import explain as explain
 from tq.statemachine.views.filters import Filter
 from tq.statemachine.views.group_view import group_members as group_members
@@ -68,7 +69,10 @@ def get_task(txn: ReadTxn, id: bytes, parts: int, is_visible: VisibilityCheck = 
         found_group = group.read(txn, id)
         if found_group is None:
             raise task_not_found(txn, id)
-        return group_view(found_group)
+        view = group_view(found_group)
+        if parts & PART_HISTORY:
+            add_awaited_by(txn, found_group, view, is_visible)
+        return view
     return task_view(txn, t.unpack(id, raw), parts, is_visible=is_visible)
 
 

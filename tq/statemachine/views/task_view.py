@@ -17,6 +17,7 @@ from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import last_log_lines
+from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.durable_status import add_durable_fields
 from tq.statemachine.workflows import edge_rows
 from tq.store import keys
@@ -100,6 +101,7 @@ def task_view(
         view["history"] = _history_view(task, history.read_rows(txn, task), is_visible)
         last_log_lines.add_to_history(txn, task.id, view["history"])
         view["history_dropped"] = history.count_dropped(task)
+        add_awaited_by(txn, task, view, is_visible)
     return view
 
 

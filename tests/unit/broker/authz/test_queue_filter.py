@@ -281,3 +281,11 @@ def test_restricted_key_can_use_only_the_limits_that_match_its_queues():
     ):
         with pytest.raises(PermissionDenied):
             ana.call(kind, *fields)
+
+
+def test_awaited_by_omits_hidden_tasks(both: Both) -> None:
+    both.admin.submit(task(3, queue="mail.a", kept_for=OTHER), task(4, queue="mail.a", kept_for=VISIBLE))
+    assert both.admin.get(task_id(3))["awaited_by"] == [OTHER]
+    assert both.ana.get(task_id(4))["awaited_by"] == [VISIBLE]
+    assert "awaited_by" not in both.ana.get(task_id(3))
+    assert "awaited_by" not in both.ana.call(m.ExplainTask, task_id(3)).facts

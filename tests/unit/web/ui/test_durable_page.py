@@ -27,3 +27,8 @@ def test_actions_that_may_repeat_a_step_ask_for_confirmation(
     divergence = DivergenceInfo(1, recorded, ("pay",), "blocked", may_repeat=may_repeat)
     shown = page(permitted={"resolve_task"}, durable_status="paused", divergence=divergence)
     assert shown.count('name="allow_repeat"') == count
+
+
+def test_page_links_to_the_awaiting_task() -> None:
+    parent = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91"
+    assert f'/tasks/{parent}"' in page(awaited_by=(parent,))
