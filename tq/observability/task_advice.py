@@ -99,7 +99,9 @@ def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:
         case "rate_key":
             return Suggestion("when the rate limit of its key allows")
         case "named":
-            return Suggestion(f"when the limit {limit['limit']} allows", command("tq limits show {}", limit["limit"]))
+            name, key = limit["limit"], limit.get("key")
+            show = command("tq limits show {} --key {}", name, key) if key else command("tq limits show {}", name)
+            return Suggestion(f"when the limit {name} allows", show)
         case "concurrency":
             text = "when a running task of the queue finishes, or when you raise the concurrency limit"
             return Suggestion(text, command("tq queues set {} --concurrency N", queue))

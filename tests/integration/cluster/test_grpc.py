@@ -160,6 +160,20 @@ def test_queues_and_schedules(proto: Any, stub: Stub, queue: str) -> None:
     assert stub.RemoveCron(proto.NameRequest(name=queue)) == Empty()
 
 
+def test_named_limit_is_set_used_paused_and_deleted(proto: Any, stub: Stub, queue: str) -> None:
+    created = stub.SetLimit(proto.SetLimitRequest(name=queue, rate="1900000/m")).limit
+    assert (created.kind, created.value, created.source) == ("rate", "1900000/m", "override")
+    id = stub.SubmitTask(proto.Task(type="h", queue=queue, limits=[proto.LimitUse(name=queue, key="acme", cost=9)])).id
+    stub.PauseLimit(proto.PauseLimitRequest(name=queue, key="acme", seconds=3600))
+    (key,) = stub.GetLimit(proto.LimitRequest(name=queue)).keys
+    assert (key.key, key.waiting, key.is_open, key.HasField("resumes_at")) == ("acme", 1, False, True)
+    assert stub.ResumeLimit(proto.LimitRequest(name=queue, key="acme")).limit.keys[0].is_open
+    assert [limit.waiting for limit in stub.ListLimits(Empty()).items if limit.name == queue] == [1]
+    stub.CancelTask(proto.CancelTaskRequest(id=id))
+    assert not stub.UnsetLimit(proto.LimitRequest(name=queue)).HasField("limit")
+    assert_rejected(lambda: stub.GetLimit(proto.LimitRequest(name=queue)), "NOT_FOUND", "NOT_FOUND", queue)
+
+
 def test_event_stream_resumes_from_a_cursor(proto: Any, stub: Stub, queue: str) -> None:
     id = stub.SubmitTask(proto.Task(type="t", queue=queue)).id
     events = stub.FollowEvents(proto.FollowEventsRequest(task=id))

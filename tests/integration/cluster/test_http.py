@@ -65,6 +65,26 @@ def test_submission_supports_limits_and_debouncing(web: WebServer, queue: str) -
     assert web.request("PUT", f"/queues/{queue}", settings).json.items() >= settings.items()
 
 
+def test_named_limit_is_set_used_paused_and_deleted(web: WebServer, queue: str) -> None:
+    path = f"/limits/{queue}"
+    assert web.request("PUT", path, {"quota": "1900000/366d"}).json["limit"]["value"] == "1900000/366d"
+    uses = [{"name": queue, "key": "acme", "cost": 1_900_000}]
+    first, second = [web.submit("t", queue, limits=uses) for _ in range(2)]
+    assert web.request("POST", f"{path}/pause", {"key": "acme", "seconds": 3600}).json["limit"]["is_open"]
+    (key,) = web.request("GET", path).json["keys"]
+    assert (key["key"], key["waiting"], key["is_open"]) == ("acme", 2, False)
+    assert web.request("GET", f"{path}?key=other").json["keys"][0]["is_open"]
+    assert web.request("GET", f"/scale?queue={queue}").json["blocked"] == 2
+    assert web.request("POST", f"{path}/resume", {"key": "acme"}).json["limit"]["keys"][0]["resumes_at"] is None
+    assert queue in [limit["name"] for limit in web.request("GET", "/limits").json["items"]]
+    for body, status in (({}, 400), ({"rate": "1/s", "quota": "1/d"}, 400), ({"quota": "1/999d"}, 400), ({"rate": "1/s"}, 409)):  # fmt: skip
+        assert web.request("PUT", path, body).status == status, body
+    for id in (first, second):
+        web.request("POST", f"/tasks/{id}/cancel")
+    web.request("DELETE", path)
+    assert queue not in [limit["name"] for limit in web.request("GET", "/limits").json["items"]]
+
+
 def test_batch_reports_the_outcome_of_each_task(web: WebServer, queue: str) -> None:
     tasks = [{"type": "t", "queue": queue, "payload": n} for n in range(3)]
     first = web.request("POST", "/tasks", tasks, Idempotency_Key=queue)

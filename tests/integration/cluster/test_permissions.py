@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -280,6 +282,19 @@ def test_rejected_http_request_changes_nothing(shop: Shop, name: str) -> None:
             is_allowed, is_rejected = False, response.status in (403, 409)
         assert is_rejected != is_allowed, (permission, response)
         assert is_allowed or shop.snapshot() == before
+
+
+def test_restricted_key_uses_and_sees_only_its_own_limits(shop: Shop) -> None:
+    key = shop.admin.create_key("bound-limits", "operator", queues=["shop", "shop.*"]).key or ""
+    assert shop.request(key, "set_limit", {"name": "shop.api"}, {"rate": "5/s"}).status == 200
+    for name, status in (("shop.api", 201), (HIDDEN, 403)):
+        task = {"type": "pack", "queue": "shop", "limits": [{"name": name}]}
+        assert shop.request(key, "submit_tasks", {}, task).status == status
+    assert [limit["name"] for limit in shop.request(key, "list_limits", {}, {}).json["items"]] == ["shop.api"]
+    with closing(HTTPConnection(shop.broker.metrics_address, timeout=40)) as connection:
+        connection.request("GET", "/metrics", headers={"Authorization": f"Bearer {key}"})
+        metrics = connection.getresponse().read().decode()
+    assert re.findall("^tq_limit_waiting.*", metrics, re.MULTILINE) == ['tq_limit_waiting{name="shop.api"} 1.0']
 
 
 # ---- gRPC --------------------------------------------------------------------------------------------

@@ -444,6 +444,27 @@ def test_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> 
     assert (settings["dead_keep"], settings["max_length"]) == (1_234_567, 7)
 
 
+def test_key_of_a_named_limit_is_overridden_paused_and_resumed(page: Page, web: WebServer, queue: str) -> None:
+    name = f"{queue}/eu"
+    with Client(web.brokers) as client:
+        client.set_limit(name, concurrency=2)
+        id = client.submit("t", queue=queue, limits=[(name, HOSTILE, 1)]).id
+        page.goto("/limits")
+        page.get_by_role("row").filter(has_text=name).get_by_role("link", name=HOSTILE).click()
+        page.get_by_label("New value").fill("7")
+        page.get_by_role("button", name="Override", exact=True).click()
+        page.get_by_label("Length of the pause").select_option("3600")
+        page.get_by_role("button", name="Pause").click()
+        expect(page.locator(".why .state")).to_have_class("state paused")
+        (limit,) = client.limits(name)
+        assert (limit.value, limit.is_open, limit.keys[0].value) == ("2", True, "7")
+        page.get_by_role("button", name="Resume").click()
+        expect(page.locator(".why .state")).to_have_class("state completed")
+        page.goto("/audit")
+        assert HOSTILE in page.get_by_role("row").filter(has_text=name).first.inner_text()
+        client.cancel(id)
+
+
 def test_bulk_retry_runs_after_a_preview(page: Page, web: WebServer, queue: str) -> None:
     ids = [web.submit("t", queue) for _ in range(3)]
     web.request("POST", "/tasks/cancel", {"queue": queue})
