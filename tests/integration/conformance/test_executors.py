@@ -103,7 +103,7 @@ async def test_exception_becomes_error_with_traceback(rig: Rig) -> None:
 
 
 async def test_verdicts_and_permanent_errors(rig: Rig) -> None:
-    assert (await rig.run("verdict", b"fatal", 1))[1][1:] == [True, None]
+    assert (await rig.run("verdict", b"fatal", 1))[1][1:] == [True, None, None, ["its handler raised Fatal", False]]
     assert (await rig.run("verdict", b"after", 2))[1][1:] == [False, 2_000]
     assert await rig.run("verdict", b"snooze", 3) == (SNOOZE, 3_000)
     assert (await rig.run("gives_up", b"", 4))[1][1] is True
