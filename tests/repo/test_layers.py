@@ -82,37 +82,13 @@ ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
 """Packages that have no cycle even if each subpackage counts as one module."""
 
 KNOWN_CYCLES: dict[str, dict[str, str]] = {
-    # Celery's classes refer to each other, and tq's versions of them follow that design.
+    # Celery's API fixes these references: a task creates signatures that expose it, and a transport creates channels
+    # that use it.
     "contrib": {
         "celery": "celery_canvas",
         "celery_canvas": "celery",
         "celery_transport.channel": "celery_transport.transport",
         "celery_transport.transport": "celery_transport.channel",
-    },
-    # ApplyContext caches objects whose methods take the context.
-    "statemachine": {
-        "access.keyring": "apply_context commands",
-        "apply_context": "access.keyring commands limits.key_limits limits.queue_limits queues.queue_settings workflows.group",
-        "blockers.kinds": "queues.queue_settings",
-        "commands": "queues.queue_settings",
-        "durable.mailbox": "apply_context",
-        "durable.pause_record": "apply_context",
-        "durable.record_ids": "commands",
-        "durable.references": "apply_context commands durable.record_ids workflows.group",
-        "durable.step_log": "apply_context commands durable.mailbox durable.pause_record durable.references",
-        "format_version": "commands",
-        "limits.fairness": "apply_context",
-        "limits.key_limits": "apply_context commands queues.queue_settings workflows.inputs",
-        "limits.queue_limits": "apply_context blockers.kinds commands queues.queue_settings",
-        "queues.queue_settings": "limits.fairness",
-        "stored_text": "commands",
-        "workflows.group": "apply_context commands stored_text",
-        "workflows.inputs": "commands durable.step_log format_version stored_text workflows.group",
-    },
-    # The blocking client creates the asynchronous client, which shares its driver.
-    "testing": {
-        "async_client": "client",
-        "client": "async_client",
     },
     # Context owns the step log and the attempt's state, whose parts call the context.
     "worker": {
@@ -141,7 +117,7 @@ KNOWN_CYCLES: dict[str, dict[str, str]] = {
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
     ("protocol", "auth"): {"tq.auth.permissions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},

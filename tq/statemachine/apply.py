@@ -28,7 +28,7 @@ from tq.model import cbor
 from tq.model.enums import STATE_NAMES, Feature
 from tq.statemachine import commands as c
 from tq.statemachine import format_version, key_values, timers
-from tq.statemachine.access import audit, keyring, scoped_submit
+from tq.statemachine.access import audit, key_commands, scoped_submit
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle
@@ -40,7 +40,7 @@ from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_limits, step_requests, wake_lanes
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import LimitIndex
-from tq.statemachine.limits.queue_limits import QueueLimits
+from tq.statemachine.limits.queue_capacity import QueueLimits
 from tq.statemachine.queues import interning_gc, update_settings
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
@@ -330,9 +330,9 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.Checkpoint: checkpoint.save_checkpoints,
     c.Remember: step_log.append_steps,
     c.NamesForget: interning_gc.collect_names,
-    c.KeyCreate: keyring.create_key,
-    c.KeyRevoke: keyring.revoke_key,
-    c.KeyRotate: keyring.rotate_key,
+    c.KeyCreate: key_commands.create_key,
+    c.KeyRevoke: key_commands.revoke_key,
+    c.KeyRotate: key_commands.rotate_key,
     c.KeySessionOpen: session_lifecycle.open_session_with_key,
     c.CronSet: crons.set_schedule,
     c.CronRemove: crons.remove_schedule,

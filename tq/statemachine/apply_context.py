@@ -4,30 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import attrs
 
 from tq import limits
 from tq.model.task_spec import Spec, parse
+from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.event_batch import EventBatch
+from tq.statemachine.limits.key_limit_record import Limit
+from tq.statemachine.limits.limit_index import LimitIndex
+from tq.statemachine.limits.queue_capacity import QueueLimits
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
 from tq.statemachine.settings import Settings
 from tq.statemachine.settings import save as save_settings
+from tq.statemachine.workflows.group_record import Group
 from tq.store.tables import Table
 from tq.store.txn import Txn
-
-if TYPE_CHECKING:
-    from tq.statemachine.access.keyring import Keyring
-    from tq.statemachine.limits.key_limits import Limit
-    from tq.statemachine.limits.limit_index import LimitIndex
-    from tq.statemachine.limits.queue_limits import QueueLimits
-    from tq.statemachine.workflows.group import Group
 
 
 class ApplyContext:

@@ -9,7 +9,7 @@ from tq import limits
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import Reason, State
 from tq.statemachine import stored_text
-from tq.statemachine.access import keyring
+from tq.statemachine.access import key_commands
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
@@ -116,7 +116,7 @@ _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
 }
 """Handlers whose timer row ``advance`` deletes before it calls them."""
 _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
-    Timer.KEY: keyring.on_timer,
+    Timer.KEY: key_commands.on_timer,
     Timer.QUEUE_LIMIT: queue_limits.on_timer,
     Timer.KEY_LIMIT: key_limits.on_timer,
     Timer.STEP_COPY: step_copy.on_timer,

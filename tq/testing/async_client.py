@@ -25,7 +25,7 @@ from tq.client.operations.tasks import Operations
 from tq.model.stream_buffer import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
-from tq.testing.client import SimulatedDriver, unwrap_reply, virtual_deadline_ms
+from tq.testing.driver import SimulatedDriver, unwrap_reply, virtual_deadline_ms
 from tq.testing.quiescence import QUIESCENCE_MS, waiting_without_timeout
 from tq.testing.runtime import SimRuntime
 from tq.testing.streams import StreamWait

@@ -22,7 +22,7 @@ from tq.statemachine.queues import queue_settings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import BLOCK_BYTES_MAX
 from tq.statemachine.tasks.tombstones import BLOCKS_BY_TAG, queues_of
-from tq.statemachine.workflows import group, inputs
+from tq.statemachine.workflows import group, group_record, inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -260,7 +260,9 @@ def check_order(txn: ReadTxn, model: Model) -> None:
 
 def check_groups(txn: ReadTxn, model: Model) -> None:
     """Check that each stored group matches the model's scan of its members."""
-    stored = {key[1:]: group.Group.unpack(key[1:], raw) for key, raw in read_table(txn, Table.KEYS) if key[:1] == b"g"}
+    stored = {
+        key[1:]: group_record.Group.unpack(key[1:], raw) for key, raw in read_table(txn, Table.KEYS) if key[:1] == b"g"
+    }
     assert stored.keys() == model.groups.groups.keys()
     for id, expected in model.groups.groups.items():
         actual = stored[id]
@@ -272,13 +274,13 @@ def check_groups(txn: ReadTxn, model: Model) -> None:
         rows_ = [row[1:] for row in group.read_members(txn, id, b"", 1_000)]
         assert rows_ == [(call.id, call.is_step, call.is_alias) for call in expected.calls]
         assert (actual.member_rows, actual.placeholder_rows) == (len(expected.rows), len(rows_) - len(expected.rows))
-        counts = [0] * group.COLUMNS
+        counts = [0] * group_record.COLUMNS
         for member in expected.members:
             state, reason = model.groups.state_of(member)
             if member.is_step:
-                column = group.STEP_ENDED if state in FINAL_STATES else group.STEP_UNFINISHED
+                column = group_record.STEP_ENDED if state in FINAL_STATES else group_record.STEP_UNFINISHED
             else:
-                column = group.UNNEEDED if reason in NO_FAILURE else int(state)
+                column = group_record.UNNEEDED if reason in NO_FAILURE else int(state)
             counts[column] += 1
         assert actual.counts == counts, f"the members of {id!r}"
     members = {id: task.member.group for id, raw in read_table(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}

@@ -16,7 +16,8 @@ from tq.statemachine.access import audit
 from tq.statemachine.decode import decode
 from tq.statemachine.results import QUEUE_EVENTS, ApplyResult
 from tq.statemachine.schedules import crons
-from tq.statemachine.workflows.group import Group, read, read_members
+from tq.statemachine.workflows.group import read, read_members
+from tq.statemachine.workflows.group_record import Group
 
 
 def format_time(time_ms: int) -> str:

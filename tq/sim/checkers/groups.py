@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from tq.model.enums import FINAL_STATES, NO_FAILURE, State
 from tq.sim.checkers.tasks import Violation
 from tq.statemachine.tasks import task as t
-from tq.statemachine.workflows import group
+from tq.statemachine.workflows import group, group_record
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -24,7 +24,7 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
     """
     prefix = keys.group(b"")
     for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
-        record = group.Group.unpack(key[keys.GROUP_ID], raw)
+        record = group_record.Group.unpack(key[keys.GROUP_ID], raw)
         # A task can appear in a group several times. Its later appearances (aliases) are not counted.
         members = [row for row in group.read_members(txn, record.id, b"", SCAN_LIMIT) if not row.is_alias]
         counted = Counter(
@@ -43,7 +43,9 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
             )
         # Only an open group has an idle timeout (`open_ms`).
         is_open = bool(record.open_ms)
-        is_unfinished = is_open or any(counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED))
+        is_unfinished = is_open or any(
+            counted[state] for state in (*group_record.UNFINISHED_STATES, group_record.STEP_UNFINISHED)
+        )
         if is_unfinished is not (record.state is State.RUNNING):
             yield Violation(
                 "group",
@@ -64,5 +66,5 @@ def _find_counter(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
     if item is None:
         return None
     if is_step:
-        return group.STEP_ENDED if item.state in FINAL_STATES else group.STEP_UNFINISHED
-    return group.UNNEEDED if item.reason in NO_FAILURE else int(item.state)
+        return group_record.STEP_ENDED if item.state in FINAL_STATES else group_record.STEP_UNFINISHED
+    return group_record.UNNEEDED if item.reason in NO_FAILURE else int(item.state)

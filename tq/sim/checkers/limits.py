@@ -18,7 +18,7 @@ from tq.model.enums import EventKind
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
 from tq.sim.checkers.violation import InvariantViolation
-from tq.statemachine.limits import key_limits
+from tq.statemachine.limits import key_limit_record
 from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.limits.named_limit import read_named_limit
 from tq.statemachine.results import ApplyResult
@@ -157,7 +157,7 @@ def find_leftover_limits(txn: ReadTxn) -> list[str]:
     prefix = keys.key_limit(b"")
     for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1_000):
         id = key[keys.KEY_LIMIT_ID]
-        limit = read_named_limit(txn, id, {}) if id[0] == NAMED_MARK else key_limits.read_limit(txn, id)
+        limit = read_named_limit(txn, id, {}) if id[0] == NAMED_MARK else key_limit_record.read_limit(txn, id)
         if limit.running:
             leftovers.append(f"limit {key!r} still counts {limit.running} running tasks")
     return leftovers

@@ -20,10 +20,10 @@ from typing import Final, NamedTuple
 from tq.model.enums import State
 from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers.find import check_queue
-from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits import key_limit_record, queue_capacity
 from tq.statemachine.limits.definitions import read_definitions
 from tq.statemachine.limits.gated_lanes import GatedLane, read_lanes
-from tq.statemachine.limits.key_limits import KeyLimit
+from tq.statemachine.limits.key_limit_record import KeyLimit
 from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.queue_settings import QueueSettings
@@ -68,7 +68,7 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
         return Blocked(pending, [queue_prefix], is_limited=True)
     running = _count_state(txn, queue, State.RUNNING)
     if settings.rate is not None:
-        free_slots = queue_limits.UNLIMITED if settings.concurrency is None else settings.concurrency - running
+        free_slots = queue_capacity.UNLIMITED if settings.concurrency is None else settings.concurrency - running
         capacity = min(max(capacity, running), free_slots)
     claimable = sum([keys.unpack_u64(count) for _key, count in scan(txn, Table.COUNTS, keys.ready_counts(queue))])
     gated = [lane for lane in read_lanes(txn) if lane.queue == queue]
@@ -93,7 +93,7 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
     ready = min(ready, pending)
     if capacity < ready:
         ready, lines = capacity, [queue_prefix]
-    is_limited = claimable < pending or capacity < queue_limits.UNLIMITED or bool(gated)
+    is_limited = claimable < pending or capacity < queue_capacity.UNLIMITED or bool(gated)
     return Blocked(pending - ready, lines, is_limited)
 
 
@@ -132,7 +132,7 @@ def _count_startable(
     named_ids = {id for head in heads for id in head.limit_ids.named}
     definitions = read_definitions(txn) if named_ids else {}
     named = {id: read_named_limit(txn, id, definitions) for id in named_ids}
-    limits = {id: key_limits.read_limit(txn, id, settings) for id in head_counts if id not in named}
+    limits = {id: key_limit_record.read_limit(txn, id, settings) for id in head_counts if id not in named}
     running_per_rate = running // max(1, sum([limit.is_rate for limit in limits.values()]))
     capacity = {id: _key_capacity(limit, running_per_rate, now_ms) for id, limit in limits.items()}
     capacity |= {id: _named_capacity(limit, limit.running, now_ms) for id, limit in named.items()}
@@ -167,4 +167,4 @@ def _key_capacity(limit: KeyLimit, running: int, now_ms: int) -> int:
     if not limit.is_rate:
         return limit.effective_concurrency - limit.running
     rate = limit.effective_rate
-    return queue_limits.UNLIMITED if rate is None else max(rate.available(limit.moment_ns, now_ms), running)
+    return queue_capacity.UNLIMITED if rate is None else max(rate.available(limit.moment_ns, now_ms), running)

@@ -9,7 +9,7 @@ from tq.model.task_spec import parse
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
 from tq.statemachine.blockers import kinds
 from tq.statemachine.blockers.workers import Workers
-from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits import key_limit_record, key_limits, queue_capacity
 from tq.statemachine.limits.gated_lanes import read_lanes
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
@@ -67,8 +67,8 @@ def _features_of(txn: ReadTxn, lane: int) -> list[Feature]:
 
 
 def check_queue(txn: ReadTxn, queue: int, settings: QueueSettings, now_ms: int) -> int | kinds.QueueBlocker:
-    """Apply ``queue_limits.check`` to the stored counters."""
-    return queue_limits.check(txn, queue, settings, lambda key: keys.unpack_u64(txn.get(Table.COUNTS, key)), now_ms)
+    """Apply ``queue_capacity.check`` to the stored counters."""
+    return queue_capacity.check(txn, queue, settings, lambda key: keys.unpack_u64(txn.get(Table.COUNTS, key)), now_ms)
 
 
 def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms: int) -> kinds.KeyBlocker | None:
@@ -84,7 +84,7 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     for id in (limit_ids.slots, limit_ids.rate):
         if id == t.NO_LIMIT:
             continue
-        limit = key_limits.read_limit(txn, id, settings)
+        limit = key_limit_record.read_limit(txn, id, settings)
         if limit.is_open(now_ms):
             continue
         if id == limit_ids.slots:

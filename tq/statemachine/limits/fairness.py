@@ -17,31 +17,17 @@ those numbers, so tasks that were already queued take turns with the new ones.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from tq.statemachine.apply_context import ApplyContext
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import Pair, ReadTxn
-
-if TYPE_CHECKING:
-    from tq.statemachine.apply_context import ApplyContext
+from tq.store.txn import Pair
 
 FIRST_ORDINAL: Final = 1 << 20
 """The first ordinal within a round. It is above all ordinals that a log entry assigns."""
 NO_KEY: Final = ""
-_QUEUES_SCANNED_MAX: Final = 1 << 20
 _SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
-
-
-def load_fair_queues(txn: ReadTxn) -> dict[int, int]:
-    """Return the queues whose tasks start in round-robin order, each with the arrival number for its next task.
-
-    A queue switches to that order when it first receives a task with a fair key, such as a customer ID. From then on,
-    it has a row under ``keys.fair_mark``, whose value is the arrival counter.
-    """
-    prefix = keys.fair_mark()
-    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
-    return {keys.unpack_fair_mark(key): int(keys.U32.unpack(value)[0]) for key, value in rows}
 
 
 def enable(ctx: ApplyContext, queue: int) -> None:

@@ -44,25 +44,27 @@ next closed limit.
 
 from __future__ import annotations
 
-import struct
-from functools import lru_cache
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
-
-import attrs
+from typing import Final
 
 from tq import limits
-from tq.model import rates
 from tq.model.enums import State
-from tq.model.rates import Rate
 from tq.model.task_spec import Spec
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import LIMITS_FORMAT, Timer
 from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
+from tq.statemachine.limits.key_limit_record import (
+    ORDER,
+    RATE,
+    SLOTS,
+    KeyLimit,
+    Limit,
+    read_limit,
+)
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
-from tq.statemachine.queues.queue_settings import DEFAULT, QueueSettings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
 from tq.statemachine.workflows import inputs
@@ -70,92 +72,11 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-if TYPE_CHECKING:
-    from tq.statemachine.apply_context import ApplyContext
-
 READY, BLOCKED_HEAD, BEHIND_HEAD, ORDER_BLOCKED = range(4)
 """Where a pending task is: in READY, at the head of its subqueue but blocked, behind that head, or behind another task
 with its order key."""
 VISIBLE_HEADS_MAX: Final = 4
-ORDER, SLOTS, RATE = b"o", b"c", b"r"
-"""The kinds of keys, as they appear in a limit's ID."""
 _IN_READY: Final = b"\1"
-_ROW: Final = struct.Struct(">IIIIQQQ")
-_RATE_BYTE: Final = RATE[0]
-
-
-@attrs.define(eq=False)
-class KeyLimit:
-    """The state of one concurrency key or rate key.
-
-    Attributes:
-        settings: The settings of the key's queue.
-        concurrency: The concurrency that a submission specified, or 0 to use the queue's.
-        running: The number of slots in use.
-        head_count: The number of heads that are claimable or that this limit blocks.
-        elsewhere_count: The number of heads that have this limit but are blocked by a different one.
-        moment_ns: The rate limiter's state: the theoretical arrival time of GCRA (see ``tq/model/rates.py``).
-        timer_ms: When the limit is next re-evaluated, or 0 if it has no timer.
-        used_ms: When the limit was last used or configured.
-        rate: The rate that a submission specified, or empty to use the queue's.
-        stored_row: The row as it was read, to detect changes.
-    """
-
-    id: bytes
-    settings: QueueSettings
-    concurrency: int = 0
-    running: int = 0
-    head_count: int = 0
-    elsewhere_count: int = 0
-    moment_ns: int = 0
-    timer_ms: int = 0
-    used_ms: int = 0
-    rate: str = ""
-    stored_row: bytes = b""
-
-    def pack(self) -> bytes:
-        """Encode the limit as it is stored: its counters and times, followed by the text of its rate."""
-        numbers = (
-            self.concurrency,
-            self.running,
-            self.head_count,
-            self.elsewhere_count,
-            self.moment_ns,
-            self.timer_ms,
-            self.used_ms,
-        )
-        return _ROW.pack(*numbers) + self.rate.encode()
-
-    @property
-    def is_rate(self) -> bool:
-        """Whether this is a rate limit rather than a concurrency limit."""
-        # In a limit's ID, the byte after the 4-byte queue number gives its kind.
-        return self.id[4] == _RATE_BYTE
-
-    @property
-    def effective_concurrency(self) -> int:
-        """How many tasks with this key may run concurrently: the submitted value, or else the queue's, or else 1."""
-        return self.concurrency or self.settings.key_concurrency or 1
-
-    @property
-    def effective_rate(self) -> Rate | None:
-        """The rate at which tasks with this key may start, or None if it is unlimited."""
-        return _parse_rate(self.rate) if self.rate else self.settings.key_rate
-
-    def is_open(self, now_ms: int) -> bool:
-        """Return whether the limit allows another task to start."""
-        if not self.is_rate:
-            return self.running < self.effective_concurrency
-        rate = self.effective_rate
-        return rate is None or rate.available(self.moment_ns, now_ms) > 0
-
-
-Limit = KeyLimit | NamedLimit
-
-
-@lru_cache(maxsize=1_024)
-def _parse_rate(text: str) -> Rate:
-    return rates.parse("rate", text)
 
 
 # ---- Reading limits ----
@@ -179,19 +100,6 @@ def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
         NO_LIMIT if spec.rate_key is None else limit_id(RATE, queue, spec.rate_key[0]),
         NO_POSITION,
     )
-
-
-def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
-    """Read a concurrency key's or rate key's state from the store.
-
-    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``. A row holds the limit's
-    counters and times, followed by the text of its rate. The limit also keeps the raw row, so that it is written back
-    only if it has changed.
-    """
-    raw = txn.get(Table.KEYS, keys.key_limit(id))
-    if raw is None:
-        return KeyLimit(id, settings)
-    return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw)  # type: ignore[call-arg]
 
 
 def list_limited_tasks(txn: ReadTxn, max_count: int) -> list[bytes]:

@@ -15,78 +15,18 @@ which is 0 if there is none.
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
-
-from tq.model.enums import State
 from tq.model.rates import Rate
-from tq.statemachine.blockers.kinds import QueueBlocker, QueuePaused, QueueRateReached, QueueSlotsFull
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.queues.counts import TaskCounts
-from tq.statemachine.queues.queue_settings import QueueSettings, QueueSettingsIndex
+from tq.statemachine.limits.queue_capacity import (
+    RATE_ROW,
+    read_rate_state,
+    running_keys,
+)
+from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import Pair, ReadTxn
-
-if TYPE_CHECKING:
-    from tq.statemachine.apply_context import ApplyContext
-
-UNLIMITED: Final = 1 << 62
-"""The capacity of a queue without limits."""
-_ROW: Final = struct.Struct(">QQ")
-
-
-class QueueLimits:
-    """Computes each queue's remaining capacity from its settings, running count and rate limiter."""
-
-    def __init__(self, txn: ReadTxn, queue_settings: QueueSettingsIndex, counts: TaskCounts) -> None:
-        self._txn = txn
-        self._queue_settings = queue_settings
-        self._counts = counts
-
-    def capacity(self, queue: int, now_ms: int) -> int:
-        """Return how many of the queue's tasks may start now."""
-        if queue in self._queue_settings.paused:
-            return 0
-        settings = self._queue_settings.limited.get(queue)
-        if settings is None:
-            return UNLIMITED
-        capacity = check(self._txn, queue, settings, self._counts.value, now_ms)
-        return capacity if isinstance(capacity, int) else 0
-
-
-def check(
-    txn: ReadTxn, queue: int, settings: QueueSettings, read_counter: Callable[[bytes], int], now_ms: int
-) -> int | QueueBlocker:
-    """Return how many of a queue's tasks may start now, or the blocker if none may."""
-    if settings.pause is not None:
-        return QueuePaused(settings.pause)
-    capacity = UNLIMITED
-    if settings.concurrency is not None:
-        running = sum(map(read_counter, running_keys(queue)))
-        capacity = settings.concurrency - running
-        if capacity <= 0:
-            return QueueSlotsFull(settings.concurrency, running)
-    if settings.rate is not None:
-        limiter_state_ns = read_limiter_state_ns(txn, queue)
-        capacity = min(capacity, settings.rate.available(limiter_state_ns, now_ms))
-        if not capacity:
-            return QueueRateReached(settings.rate, settings.rate.next_start_ms(limiter_state_ns))
-    return capacity
-
-
-def running_keys(queue: int) -> list[bytes]:
-    """Return the keys of the counters of a queue's running tasks, one for each priority range: low, normal and high."""
-    return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
-
-
-def read_limiter_state_ns(txn: ReadTxn, queue: int) -> int:
-    """Return the state of a queue's rate limiter: the time at which all earlier starts are paid off, or 0 if none."""
-    return _read_rate_state(txn, queue)[0]
-
-
-# ---- Changes during an entry ----
+from tq.store.txn import Pair
 
 
 def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
@@ -169,10 +109,10 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """
     queue = keys.unpack_queue(id)
     ctx.changed_limit_queues.add(queue)
-    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
     # Keep the limiter's state, and store 0 as the timer's time to show that no timer is set.
-    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, 0))
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, 0))
 
 
 def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
@@ -181,7 +121,7 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     A timer may be set for the moment at which the old rate allows the next task to start. That timer is deleted. At the
     end of the log entry, ``wake_claims`` sets a new one if the queue is still blocked.
     """
-    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     if timer_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, keys.queue_timer_id(queue)))
     if rate is None:
@@ -189,20 +129,10 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     elif limiter_state_ns or timer_ms:
         # The limiter's state is the time at which earlier starts are paid off. ``adopt`` caps that time, so that a slow
         # old rate does not keep blocking tasks. The 0 means that no timer is set.
-        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
 
 
 # ---- Helpers ----
-
-
-def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
-    """Return ``(limiter state, timer time)`` for a queue's rate limit. Either value is 0 if it is not set.
-
-    The limiter state is one timestamp in nanoseconds, which each task start advances (see ``tq/model/rates.py``). The
-    timer exists while the limit blocks tasks, and fires when the next task may start.
-    """
-    raw = txn.get(Table.KEYS, keys.queue_rate(queue))
-    return (0, 0) if raw is None else _ROW.unpack(raw)
 
 
 def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
@@ -211,16 +141,16 @@ def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     if settings is None or settings.rate is None:
         return
     # The limiter's state is a timestamp that each start moves forward. The time of any timer is kept unchanged.
-    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     limiter_state_ns = settings.rate.consume(limiter_state_ns, ctx.time_ms, count)
-    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, timer_ms))
 
 
 def _set_rate_timer(ctx: ApplyContext, queue: int, settings: QueueSettings) -> None:
     """Set a timer for the next allowed start, if the rate limit is what blocks the queue and no timer is set yet."""
     assert settings.rate is not None
-    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     if not timer_ms and not settings.rate.available(limiter_state_ns, ctx.time_ms):
         timer_ms = settings.rate.next_start_ms(limiter_state_ns)
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, keys.queue_timer_id(queue)), b"")
-        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, timer_ms))

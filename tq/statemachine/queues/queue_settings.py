@@ -26,7 +26,6 @@ from tq.model.rates import Rate
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Retry, check_name, check_retry
 from tq.model.views import QueueSettingsView
-from tq.statemachine.limits import fairness
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -37,6 +36,7 @@ FORMAT_3_SETTINGS: Final = ("concurrency", "key_concurrency", "rate", "key_rate"
 RESERVED_IN_FORMAT_2: Final = ("rate", "concurrency")
 """The settings that entries of format 2 reject as not supported yet, rather than as unknown."""
 
+_QUEUES_SCANNED_MAX: Final = 1 << 20
 LENGTH_STATES: Final = (State.WAITING, State.SCHEDULED, State.PENDING)
 """The states that count toward a queue's length."""
 
@@ -255,7 +255,7 @@ class QueueSettingsIndex:
         self.limited: dict[int, QueueSettings] = {}  # Queues with a concurrency or rate limit.
         self.wait_max_ms: dict[int, int] = {}  # After this wait, a low-priority task is overdue.
         # Queues in round-robin order by fair key, each with the arrival number for its next task.
-        self.fair_ordinals = fairness.load_fair_queues(txn)
+        self.fair_ordinals = _load_fair_queues(txn)
         self._all: dict[int, QueueSettings] = {}
         self._changed_queues: set[int] = set()
         for number, settings in read_all(txn).items():
@@ -323,3 +323,14 @@ def length_keys(number: int) -> tuple[bytes, ...]:
     There is one counter for each state that counts toward the length, and each of the three priority ranges (bands).
     """
     return tuple(keys.count_state(number, state, band) for state in LENGTH_STATES for band in range(3))
+
+
+def _load_fair_queues(txn: ReadTxn) -> dict[int, int]:
+    """Return the queues whose tasks start in round-robin order, each with the arrival number for its next task.
+
+    A queue switches to that order when it first receives a task with a fair key, such as a customer ID. From then on,
+    it has a row under ``keys.fair_mark``, whose value is the arrival counter.
+    """
+    prefix = keys.fair_mark()
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
+    return {keys.unpack_fair_mark(key): int(keys.U32.unpack(value)[0]) for key, value in rows}

@@ -34,7 +34,8 @@ from tq.statemachine.tasks import debounce, retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import BAND_BY_PRIORITY, Event, Task
 from tq.statemachine.workflows import inputs
-from tq.statemachine.workflows.group import Group, update_counts
+from tq.statemachine.workflows.group import update_counts
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 

@@ -13,8 +13,8 @@ from tq.model.views import GroupView, TaskView
 from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_view, view_bytes
-from tq.statemachine.workflows import dependency_edges, group
-from tq.statemachine.workflows.group import Group
+from tq.statemachine.workflows import dependency_edges, group, group_record
+from tq.statemachine.workflows.group_record import Group
 from tq.store.keys import POSITION
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -46,7 +46,7 @@ def group_view(record: Group) -> GroupView:
             "total": record.total,
             **members,
             # These members were skipped because they handle a failure that did not happen.
-            "unneeded": record.counts[group.UNNEEDED],
+            "unneeded": record.counts[group_record.UNNEEDED],
             "failed": record.failure_count,
         },
     }
@@ -117,7 +117,7 @@ def explain_group(
         first = facts["failed_members"] = [member for member in failures if is_visible is None or is_visible(member[0])]
         example = f"; the first failure is {_describe_member(first[0])}" if first else ""
         return f"dead: {failed:,} {of_total} did not complete{example}; retrying the group reruns them", facts
-    ended = total - sum([record.counts[state] for state in group.UNFINISHED_STATES])
+    ended = total - sum([record.counts[state] for state in group_record.UNFINISHED_STATES])
     progress = f"running: {ended:,} {of_total} finished" + (f", {failed:,} of them unsuccessfully" if failed else "")
     if record.unfinished_count:
         first = facts["waits_for"] = _unfinished_members(txn, record)

@@ -15,11 +15,11 @@ from typing import Final
 from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
-from tq.statemachine.limits import key_limits
+from tq.statemachine.limits import key_limit_record, key_limits
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import dependency_edges, group
-from tq.statemachine.workflows.group import Group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -128,7 +128,7 @@ class DeadlockDetector:
         return (
             None
             if queue is None or key is None
-            else self.order_key_holders.get(key_limits.limit_id(key_limits.ORDER, queue, key))
+            else self.order_key_holders.get(key_limits.limit_id(key_limit_record.ORDER, queue, key))
         )
 
 

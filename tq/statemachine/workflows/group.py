@@ -27,31 +27,29 @@ from __future__ import annotations
 
 from collections.abc import Container
 from heapq import heappush
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
-
-import attrs
+from typing import Any, Final, NamedTuple
 
 from tq.errors import InvalidState, TqError
 from tq.limits import BATCH_TASKS_MAX, ID_BYTES
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
 from tq.statemachine import stored_text
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.results import NO_QUEUE, NO_TYPE
 from tq.statemachine.tasks.task import IN_GROUP, Membership, Task
+from tq.statemachine.workflows.group_record import (
+    STEP_ENDED,
+    STEP_UNFINISHED,
+    UNNEEDED,
+    Group,
+)
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-if TYPE_CHECKING:
-    from tq.statemachine.apply_context import ApplyContext
-
-UNNEEDED, STEP_UNFINISHED, STEP_ENDED = range(len(State), len(State) + 3)
-"""The columns that follow those for the task states."""
-COLUMNS: Final = len(State) + 3
 UNCOUNTED: Final = 255
 STEP, ALIAS = 1, 2
-UNFINISHED_STATES: Final = tuple(sorted(set(State) - FINAL_STATES))
 CANCEL, RETRY, RETRY_ALONE, PURGE, ABANDON, UNDO = range(6)
 """Work that is done in slices. ABANDON and UNDO apply to single tasks or groups, the others to all members."""
 WORK_END: Final = keys.prefix_end(keys.GROUP_WORK) or b""
@@ -64,91 +62,6 @@ class MemberRow(NamedTuple):
     id: bytes
     is_step: bool
     is_alias: bool
-
-
-@attrs.define(eq=False)
-class Group:
-    """A group. Times are log time in milliseconds, and 0 means unset.
-
-    Attributes:
-        state: Running, completed, cancelled or dead.
-        open_ms: How long the group may stay open with no additions and no unfinished members. 0 means closed.
-        timer_ms: When the group's timer fires.
-        depth: The number of enclosing groups.
-        member_rows: The number of members that still exist.
-        is_purging: The group is deleted along with its last member.
-        pending_retries: Retries that have not reached every member. The group stays unfinished until they have, so the
-            caller of a retry waits for the new outcome.
-        queues: The queues of its members, including nested ones.
-        placeholder_rows: The number of positions held by aliases and purged members.
-        is_retried_alone: In this entry, resuming the group does not restore the tasks skipped because of it.
-        is_dirty: The group's state must be derived again.
-    """
-
-    id: bytes
-    name: str
-    created_ms: int
-    state: State = State.RUNNING
-    reason: int = 0
-    open_ms: int = 0
-    ended_ms: int = 0
-    timer_ms: int = 0
-    depth: int = 0
-    member_rows: int = 0
-    has_children: bool = False
-    is_cancelled: bool = False
-    is_abandoned: bool = False
-    is_purging: bool = False
-    pending_retries: int = 0
-    counts: list[int] = attrs.field(factory=lambda: [0] * COLUMNS)
-    queues: list[str] = attrs.field(factory=list)
-    placeholder_rows: int = 0
-    member: Membership | None = None
-    is_retried_alone: bool = False
-    is_dirty: bool = False
-
-    def pack(self) -> bytes:
-        """Encode the group as a CBOR array for the store.
-
-        The ID is omitted because it is the row's key. ``is_retried_alone`` and ``is_dirty`` are omitted because they
-        last only for one log entry.
-        """
-        fields = attrs.astuple(self, recurse=False)
-        _id, name, created, state, reason, *rest, placeholder_rows, member, _is_retried_alone, _is_dirty = fields
-        rest += [placeholder_rows] if placeholder_rows else []  # Omitted when zero, to match the rows of older formats.
-        return cbor.dumps([name, created, int(state), int(reason), *rest, None if member is None else member.pack()])
-
-    @classmethod
-    def unpack(cls, id: bytes, raw: bytes) -> Self:
-        """Decode a stored group. The last item (``member``) is its membership in an enclosing group, or None."""
-        *fields, member = cbor.loads(raw)
-        group = cls(id, *fields)
-        group.state = State(group.state)
-        group.member = None if member is None else Membership(*Membership.PACKED.unpack(member))
-        return group
-
-    @property
-    def total(self) -> int:
-        """The number of members that the group has ever had, without the intermediate tasks of chains."""
-        # `counts` has one counter per status. Those from the index `STEP_UNFINISHED` on count the intermediate tasks.
-        return sum(self.counts[:STEP_UNFINISHED])
-
-    @property
-    def unfinished_count(self) -> int:
-        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress.
-
-        Retrying a large group takes several log entries. Such a retry counts as unfinished until it has processed every
-        member, so that the group cannot finish before then.
-        """
-        return (
-            sum([self.counts[state] for state in UNFINISHED_STATES])
-            + self.counts[STEP_UNFINISHED]
-            + self.pending_retries
-        )
-
-    @property
-    def failure_count(self) -> int:
-        return sum([self.counts[state] for state in FINAL_STATES]) - self.counts[State.COMPLETED]
 
 
 # ---- Reading and writing ----

@@ -32,7 +32,7 @@ from tq.statemachine.tasks.transitions import (
     retention_ms,
 )
 from tq.statemachine.workflows import dependencies, dependency_edges, group, inputs, retention_refs
-from tq.statemachine.workflows.group import Group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 

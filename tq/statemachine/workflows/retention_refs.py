@@ -38,7 +38,7 @@ from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
 from tq.statemachine.workflows import group, inputs
 from tq.statemachine.workflows.dependency_edges import read_skip_cause
-from tq.statemachine.workflows.group import Group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 

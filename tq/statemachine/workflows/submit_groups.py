@@ -28,7 +28,7 @@ from tq.statemachine.tasks.task import Membership, Task
 from tq.statemachine.tasks.transitions import load, must_load, save
 from tq.statemachine.workflows import dependency_edges, group
 from tq.statemachine.workflows.deadlocks import VISITS_MAX, DeadlockDetector
-from tq.statemachine.workflows.group import Group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
-from tq.statemachine.limits.queue_limits import QueueLimits
+from tq.statemachine.limits.queue_capacity import QueueLimits
 from tq.statemachine.views import queries
 
 
