@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
+    from tq.app.hooks import Finished
     from tq.app.limit import Limit
     from tq.app.options import Options, TaskOptions
     from tq.app.promise import Promise, PromiseOptions
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from tq.client.operations.api_keys import Change, KeyInfo, Visitor
     from tq.client.operations.durable_tasks import DurablePage, Resolved
     from tq.client.operations.groups import GroupInfo, GroupSpec
+    from tq.client.operations.hooks import HookInfo
     from tq.client.operations.named_limits import LimitInfo, LimitKeyInfo
     from tq.client.operations.promises import Settled
     from tq.client.operations.schedules import CronInfo, CronSpec
@@ -146,6 +148,7 @@ __all__ = [
     "FailureGroup",
     "Fatal",
     "Filters",
+    "Finished",
     "First",
     "Grant",
     "Group",
@@ -155,6 +158,7 @@ __all__ = [
     "Handlers",
     "History",
     "HistorySize",
+    "HookInfo",
     "InvalidRequest",
     "InvalidState",
     "Job",
@@ -249,6 +253,7 @@ _NAMES_BY_MODULE = {
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),
     "tq.app.handle": ("TaskHandle",),
+    "tq.app.hooks": ("Finished",),
     "tq.app.limit": ("Limit",),
     "tq.app.options": ("Options", "TaskOptions"),
     "tq.app.promise": ("Promise", "PromiseOptions"),
@@ -289,6 +294,7 @@ _NAMES_BY_MODULE = {
     "tq.client.operations.api_keys": ("Change", "KeyInfo", "Visitor"),
     "tq.client.operations.groups": ("GroupInfo", "GroupSpec"),
     "tq.client.operations.promises": ("Settled",),
+    "tq.client.operations.hooks": ("HookInfo",),
     "tq.client.operations.named_limits": ("LimitInfo", "LimitKeyInfo"),
     "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
     "tq.client.operations.durable_tasks": ("DurablePage", "Resolved"),

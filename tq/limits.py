@@ -172,6 +172,12 @@ CRON_MISSED_MAX: Final = 100  # Missed runs that are caught up on together.
 CRON_RUNS_SEEN_MAX: Final = 100  # Unfinished runs that are tracked per schedule.
 CRON_SLICE: Final = 100  # Due schedules that are handled per tick.
 
+# ---- Completion hooks --------------------------------------------------------------------------------
+HOOKS_MAX: Final = 10_000  # Watched pairs of task type and queue, per cluster.
+HOOK_TASK_BYTES_MAX: Final = 1 * KIB  # A hook's encoded options, which are copied for each finished task.
+HOOK_ATTEMPTS_DEFAULT: Final = 25
+HOOK_SLICE_TASKS: Final = 100  # Hooks that are submitted per entry.
+
 # ---- Log entries -------------------------------------------------------------------------------------
 ENTRY_BYTES_MAX: Final = 32 * MIB
 ENTRY_OPERATIONS_MAX: Final = 1_000  # Tasks affected by the commands in one entry. This keeps the p99 latency low.

@@ -8,14 +8,16 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from functools import partial
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tq._compat import renamed_attribute, warn_renamed
 from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
+from tq.app.call_limits import CallLimits
 from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
+from tq.app.hooks import FinalState, Finished, Hook, HookInvoker, HookOptions
 from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
 from tq.app.interfaces import ClientMethod
 from tq.app.invoke import make_handler
@@ -25,7 +27,7 @@ from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
-from tq.app.task import AsyncTask, Task
+from tq.app.task import AsyncTask, BoundTask, Task
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
 from tq.client.fork_safety import register_for_fork
@@ -37,6 +39,7 @@ from tq.client.operations.schedules import CronSpec
 from tq.client.redirect_hooks import REDIRECT_HOOKS
 from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
 from tq.errors import ConfigError, InvalidRequest, InvalidState
+from tq.model.hooks import HOOK_STATES, HookDeclaration
 from tq.net.options import Key, Pins
 from tq.util.interrupt_safe import new_lock
 from tq.worker.handlers import Executor, Handlers, resource_decorator
@@ -46,6 +49,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Q = ParamSpec("Q")
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 RUNTIMES: Final[dict[str, Executor]] = {"trio": "async", "asyncio": "asyncio"}
@@ -145,6 +150,7 @@ class App(CopiedByReference):
             self._client_options["middleware"] = tuple(middleware)
         self._tasks: dict[str, Task[..., Any] | AsyncTask[..., Any]] = {}
         self._promises: dict[str, Promise[Any]] = {}
+        self._hooks: dict[str, Hook] = {}  # By the watched task's name.
         self._handlers = Handlers()
         self._crons = CronRegistry()
         self._limits = LimitRegistry()
@@ -324,6 +330,21 @@ class App(CopiedByReference):
         self, function: Callable[..., Any], options: Mapping[str, Any], *, is_durable: bool = False
     ) -> Task[..., Any] | AsyncTask[..., Any]:
         """Validate a function and its options, and register it as a task."""
+        definition = self._define(function, options)
+        submission_options = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
+        task_class = AsyncTask if definition.is_async else Task
+        task: Task[..., Any] | AsyncTask[..., Any] = task_class(self, definition, submission_options)
+        task.check()  # Validate the name and the options.
+        definition.check_declared()  # Validate the argument and result types.
+        handler = make_handler(definition, self, self.stream_publisher, is_durable=is_durable, limits=task.call_limits)
+        self._register(definition, handler, options)
+        if is_durable:
+            self._handlers.mark_durable(definition.name)
+        self._tasks[definition.name] = task
+        return task
+
+    def _define(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Definition:
+        """Return the definition of a task or hook. Raises ``ConfigError`` if the function cannot be one."""
         if isinstance(function, staticmethod):
             function = function.__func__
         name = options.get("name") or _default_task_name(function)
@@ -332,17 +353,15 @@ class App(CopiedByReference):
             raise ConfigError(
                 f"cannot register task {name!r}: a promise already has this name. Give the task a different `name=`."
             )
-        definition = Definition(name, function, options.get("codec") or self.codec)
-        submission_options = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
-        task_class = AsyncTask if definition.is_async else Task
-        task: Task[..., Any] | AsyncTask[..., Any] = task_class(self, definition, submission_options)
-        task.check()  # Validate the name and the options.
-        definition.check_declared()  # Validate the argument and result types.
+        return Definition(name, function, options.get("codec") or self.codec)
+
+    def _register(self, definition: Definition, handler: Callable[..., Any], options: Mapping[str, Any]) -> None:
+        """Register the worker's handler for a task or hook, and the limits that it uses."""
         for limit in options.get("limits") or ():
             self._limits.add(limit)  # Another app may have created it.
         self._handlers.register(
-            name,
-            make_handler(definition, self, self.stream_publisher, is_durable=is_durable, limits=task.call_limits),
+            definition.name,
+            handler,
             executor=_choose_executor(definition, options),
             # The codec chooses the content type of each result.
             content_type="",
@@ -350,10 +369,82 @@ class App(CopiedByReference):
             resources=definition.resources,
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
-        if is_durable:
-            self._handlers.mark_durable(name)
-        self._tasks[name] = task
-        return task
+
+    def on_finished(
+        self,
+        task: Task[..., R] | AsyncTask[..., R],
+        /,
+        *,
+        queue: str,
+        states: Iterable[FinalState] | None = None,
+        **options: Unpack[HookOptions],
+    ) -> Callable[[Callable[Concatenate[Finished[R], Q], T]], Callable[Concatenate[Finished[R], Q], T]]:
+        """Return a decorator that registers a completion hook: a task that the broker submits when ``task`` finishes.
+
+        The hook runs however the task was submitted or ended, even if none of the task's code ran. Like any task, it
+        runs at least once. Its first parameter receives a ``Finished``, and further parameters receive the task's
+        arguments of the same name. The decorator returns the function unchanged.
+
+        A task can have one hook, which must be in the task's module. The hook takes effect when a worker that runs this
+        app connects to the cluster.
+
+        Args:
+            task: The task to watch.
+            queue: The hook's queue. Use a separate one, so that a bulk cancellation does not refill the task's queue.
+            states: The final states that trigger the hook. Defaults to all of them.
+            **options: The options of ``App.task``, except for ``unique``, ``expires_in`` and per-key options.
+                ``retry`` defaults to 25 attempts.
+
+        Raises:
+            ConfigError: The task already has a hook, or the function, a parameter or an option's value is invalid.
+            TypeError: An option name is unknown.
+
+        Example:
+            ```python
+            @app.on_finished(checkout, states=["dead", "cancelled"], queue="hooks")
+            def release(task: Finished[Receipt], order: str) -> None:
+                database.mark(order, task.state)
+            ```
+        """
+        check_names("@app.on_finished()", options, DECLARATION_OPTIONS)
+        if unsupported := sorted(options.keys() - HookOptions.__annotations__.keys()):
+            raise ConfigError(
+                f"a hook cannot have `{unsupported[0]}=`, because hooks have their own order key and must never be "
+                "dropped. Remove the option. To limit hooks, use `limits=`."
+            )
+        if not isinstance(task, (Task, AsyncTask)) or task.app is not self:
+            raise ConfigError(
+                f"cannot watch {task!r}: it is not a task of this app. Pass a function that is decorated with "
+                "`@app.task` or `@app.durable_task`. A hook cannot have a hook."
+            )
+
+        def declare(function: F) -> F:
+            self._declare_hook(task, function, HOOK_STATES if states is None else states, {**options, "queue": queue})
+            return function
+
+        return declare
+
+    def _declare_hook(
+        self, task: BoundTask[..., Any], function: Callable[..., Any], states: Iterable[str], options: Mapping[str, Any]
+    ) -> None:
+        definition = self._define(function, options)
+        if task.name in self._hooks:
+            raise ConfigError(
+                f"cannot register hook {definition.name}: task {task.name} already has the hook "
+                f"{self._hooks[task.name].definition.name}, and a task can have only one. Combine the two functions, "
+                "and branch on `task.state`."
+            )
+        hook, limits = Hook(task, definition, states, options), None
+        if options.get("limits") is not None:
+            limits = CallLimits(f"hook {definition.name}", options["limits"], definition.parameters)
+            limits.check_functions()
+        self._register(definition, HookInvoker(hook, self, self.stream_publisher, limits).handler, options)
+        self._hooks[task.name] = hook
+
+    @property
+    def hook_declarations(self) -> list[HookDeclaration]:
+        """The app's completion hooks, in the form that a worker sends to the broker."""
+        return [hook.declaration() for hook in self._hooks.values()]
 
     def limit(
         self, name: str, /, *, rate: str | None = None, concurrency: int | None = None, quota: str | None = None
@@ -530,8 +621,8 @@ class App(CopiedByReference):
 
     @property
     def queues(self) -> list[str]:
-        """The sorted names of the queues that the app's tasks declare."""
-        return sorted({task.queue for task in self._tasks.values()})
+        """The sorted names of the queues that the app's tasks and hooks declare."""
+        return sorted({task.queue for task in self._tasks.values()} | {hook.queue for hook in self._hooks.values()})
 
     @property
     def handlers(self) -> Handlers:

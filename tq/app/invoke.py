@@ -49,6 +49,9 @@ from tq.worker.durable.continuation import current_branch_id, end_function, fini
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
 from tq.worker.durable.unreadable import pause_at_stored_outcome
 
+Arguments = tuple[list[Any], dict[str, Any]]
+"""The positional and keyword arguments of a call."""
+
 _ASYNCIO_ERROR_PATTERN: Final = re.compile(
     "^(no running event loop|There is no current event loop|trio.run received unrecognized yield message)"
 )
@@ -80,11 +83,11 @@ def make_handler(
 
     ``is_durable`` means that the task was declared with ``@app.durable_task``, so it must replay every recorded step.
     """
-    invoker = _TaskInvoker(definition, app, publisher, is_durable=is_durable, limits=limits)
+    invoker = TaskInvoker(definition, app, publisher, is_durable=is_durable, limits=limits)
     return invoker.arun if definition.is_async else invoker.run
 
 
-class _TaskInvoker:
+class TaskInvoker:
     """Calls one task's function on behalf of the worker."""
 
     def __init__(
@@ -124,18 +127,20 @@ class _TaskInvoker:
         with step_log.checking_end():  # Pause the task if the function ends without making all the recorded calls.
             return call()
 
-    def _call(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
+    def _call(
+        self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
+    ) -> Any:
         """Decode the arguments, call a ``def`` task's function, and convert its return value for the worker.
 
         A returned workflow is submitted, and the task later finishes with that workflow's result. An empty workflow
         counts as an empty list. ``continue_as_new`` becomes a request to restart the task. Any other value is
-        serialized. Finally, the task's stream of partial results is ended.
+        serialized. Finally, the task's stream of partial results is ended. ``arguments`` replaces those in the payload.
         """
         try:
             parent_results = {} if context.inputs is None else self._parent_results.bind(context)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        args, kwargs = self._decode_arguments(payload, context, parent_results)
+        args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
         if self._limits is not None:
             _require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
@@ -193,7 +198,9 @@ class _TaskInvoker:
         with step_log.checking_end():
             return await call()
 
-    async def _acall(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
+    async def _acall(
+        self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
+    ) -> Any:
         """Decode the arguments, await an ``async def`` task's function, and convert its return value for the worker.
 
         If the function returns a workflow, the workflow is submitted, and the task later finishes with its result. An
@@ -204,7 +211,7 @@ class _TaskInvoker:
             parent_results = {} if context.inputs is None else await self._parent_results.abind(context)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        args, kwargs = self._decode_arguments(payload, context, parent_results)
+        args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
         if self._limits is not None:
             _require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
@@ -302,9 +309,7 @@ class _TaskInvoker:
         """The helper that passes the results of earlier tasks in a workflow to this function's parameters."""
         return ParentResults(self._result_converter, self._definition.hints, is_async=self._definition.is_async)
 
-    def _decode_arguments(
-        self, payload: bytes, context: Context, parent_results: dict[str, Any]
-    ) -> tuple[list[Any], dict[str, Any]]:
+    def _decode_arguments(self, payload: bytes, context: Context, parent_results: dict[str, Any]) -> Arguments:
         """Build the function's ``(args, kwargs)`` from the payload and from the results of earlier tasks in a workflow.
 
         Raises ``BadArguments`` if they do not match the function's signature.

@@ -193,6 +193,8 @@ class Client(ClientBase, OperationHost[Operations]):
     unset_limit = client_method(Operations.unset_limit)
     pause_limit = client_method(Operations.pause_limit)
     resume_limit = client_method(Operations.resume_limit)
+    hooks = client_method(Operations.hooks)
+    remove_hooks = client_method(Operations.remove_hooks)
     publish = client_method(Operations.publish)
     subscribe = client_method(Operations.subscribe)
     get_key_values = client_method(Operations.get_key_values)

@@ -162,6 +162,7 @@ class Feature(enum.StrEnum):
     STEPS = " steps"  # Grants may include the step log.
     DURABLE = " durable"  # The step log may contain the kinds of records that 0.4.0 introduced.
     LIMITS = " limits"  # Tasks may have named limits.
+    NO_HOOKS = " no-hooks"  # The worker could declare completion hooks, but its code has none.
 
 
 FEATURES: Final = frozenset(Feature)
@@ -193,6 +194,8 @@ VARIABLE_PAYLOAD_HEADER: Final = "tq-variable-payload"
 """On a task from an outbox: its codec or a replay can encode the call differently, so the relay cannot compare it."""
 WORKFLOW_HEADER: Final = "tq-workflow"
 """On the tasks of a workflow that has an idempotency key: a digest of the workflow's structure."""
+HOOK_HEADER: Final = "tq-hook"
+"""The header of a completion hook that has the watched task's ID."""
 CRON_HEADER: Final = "tq-cron"
 CRON_TIME_HEADER: Final = "tq-scheduled-at"
 """On a schedule's tasks: its name, and the scheduled time in milliseconds. Workers of all versions pass headers on."""

@@ -22,6 +22,7 @@ from tq import limits
 from tq.auth.permissions import NONE
 from tq.model.chart_data import ClusterHistory
 from tq.model.explain_facts import WireFacts
+from tq.model.hooks import HOOK_STATES, HookView
 from tq.model.named_limits import FIRST_REQUEST, LimitView
 from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
@@ -104,6 +105,10 @@ _SETTLEMENTS = f.array(
     limits.BATCH_TASKS_MAX,
 )  # fmt: skip
 _LIMIT_DECLARATIONS = f.array(_LIMIT_DECLARATION, limits.NAMED_LIMITS_MAX)
+_HOOK_DECLARATION = f.row(
+    f.text(limits.NAME_CHARS_MAX, 1), f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX + 1),
+    f.array(f.text(64), len(HOOK_STATES)), f.byte_string(limits.HOOK_TASK_BYTES_MAX),
+)  # fmt: skip
 StateItems = Annotated[list[Any], f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX)]
 MaybeStateItems = Annotated[list[Any] | None, f.nullable(f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX))]
 Job = Annotated[
@@ -788,7 +793,8 @@ class RegisterWorker(Request):
     """A request to open a worker session.
 
     limits: [name, kind, value] for each named limit that the worker's code declares. Only for brokers with the feature
-    ``limits``. If one is rejected, the request fails.
+    ``limits``. If one is rejected, the request fails. hooks: the same for completion hooks and the feature ``hooks``.
+    See ``HookDeclaration`` in tq/model/hooks.py.
     """
 
     TYPE = 0x06
@@ -796,7 +802,7 @@ class RegisterWorker(Request):
         WORK, WORKER_ACTION, lambda message: [*message.queues, *[name for name, *_ in message.limits or ()]]
     )
     SERVED_BY = LEADER
-    LATER = 1
+    LATER = 2
     rid: Rid
     session: Id
     name: Name
@@ -804,6 +810,7 @@ class RegisterWorker(Request):
     queues: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
     info: Filter = attrs.field(factory=dict)
     limits: Annotated[list[list[Any]] | None, f.nullable(_LIMIT_DECLARATIONS)] = None
+    hooks: Annotated[list[list[Any]] | None, f.nullable(f.array(_HOOK_DECLARATION, limits.SESSION_TYPES_MAX))] = None
 
 
 @attrs.frozen
@@ -1665,6 +1672,36 @@ class ChangeLimitReply(Message):
     rid: Rid
     index: Index
     limit: Annotated[LimitView | None, f.nullable(f.plain_map)]
+
+
+# ---- completion hooks ------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Hooks(Request):
+    """A request to list the completion hooks or, with ``remove``, to delete those that watch this task type."""
+
+    TYPE = 0x3F
+    ACCESS = AccessRule(READ | OPERATE, "listing hooks")
+    REMOVE_ACCESS = AccessRule(OPERATE, "removing a hook")
+    SERVED_BY = ANY_NODE
+    rid: Rid
+    remove: Annotated[str | None, _MAYBE_NAME] = None
+    min_index: Index = 0
+
+    @property
+    def needs_leader(self) -> bool:
+        return self.remove is not None
+
+
+@attrs.frozen
+class HooksReply(Message):
+    """The listed or removed hooks as maps, sorted by type and queue. See ``HookView`` in tq/model/hooks.py."""
+
+    TYPE = 0xBF
+    rid: Rid
+    index: Index
+    hooks: Annotated[list[HookView], _MAPS]
 
 
 # ---- publish/subscribe and the key-value store -----------------------------------------------------

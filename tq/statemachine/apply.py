@@ -37,6 +37,8 @@ from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
+from tq.statemachine.hooks import declarations
+from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_limits, step_requests, wake_lanes
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import LimitIndex
@@ -99,6 +101,7 @@ class StateMachine:
         self._queue_limits = QueueLimits(txn, self._queue_settings, self._counts)
         self._named_limits = LimitIndex(txn, self._queue_settings.paused)
         self._named_limits.load_charges(txn)
+        self.hooks = HookIndex(txn)
         self.cron_changes = 0  # Increases whenever a schedule is added or removed.
 
     @property
@@ -215,7 +218,7 @@ class StateMachine:
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
         ctx = ApplyContext(
             self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
-            self._sessions, self.keyring, self._queue_limits, self._named_limits,
+            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks,
         )  # fmt: skip
         responses = [_apply_command(ctx, array, format_) for array in arrays]
         # Update the groups and the dependent tasks that these commands have affected.
@@ -345,6 +348,8 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.LimitChange: limit_changes.change,
     c.LimitsAcquire: step_requests.acquire,
     c.LimitsSettle: step_requests.settle,
+    c.HooksDeclare: declarations.declare,
+    c.HooksRemove: declarations.remove,
     c.NotesChange: key_values.apply_changes,
     c.NotesExpire: key_values.expire,
     c.Audited: _apply_audited,

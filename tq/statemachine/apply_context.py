@@ -14,6 +14,7 @@ from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.event_batch import EventBatch
+from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits.key_limit_record import Limit
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
@@ -50,6 +51,7 @@ class ApplyContext:
         "grant_runs",
         "groups",
         "has_workflow_work",
+        "hooks",
         "index",
         "key_limits",
         "keyring",
@@ -93,6 +95,7 @@ class ApplyContext:
         keyring: Keyring,
         queue_limits: QueueLimits,
         named_limits: LimitIndex,
+        hooks: HookIndex,
     ) -> None:
         self.txn = txn
         # The version of the log format in which this entry was written.
@@ -110,6 +113,7 @@ class ApplyContext:
         self.keyring = keyring
         self.queue_limits = queue_limits
         self.named_limits = named_limits
+        self.hooks = hooks
         self.ordinal = 0  # The ordinal of the next position.
         self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
         self.grant_count = 0  # Leases started in this entry.

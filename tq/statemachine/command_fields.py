@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 from tq import limits
 from tq.model.divergence import ACTIONS
 from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
+from tq.model.hooks import HOOK_STATES
 from tq.model.named_limits import CHANGES, FIRST_REQUEST
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
@@ -362,6 +363,17 @@ LimitDeclarations = Annotated[
     list[list[str]], list_of(row_of(is_string, is_string, is_string), limits.NAMED_LIMITS_MAX),
     f"must be a list of at most {limits.NAMED_LIMITS_MAX} [name, kind, value]",
 ]  # fmt: skip
+HookDeclarations = Annotated[
+    list[list[Any]],
+    list_of(
+        row_of(is_string, list_of(is_string, limits.SESSION_QUEUES_MAX + 1), list_of(is_string, len(HOOK_STATES)), is_bytes),
+        limits.SESSION_TYPES_MAX,
+    ),
+    f"must be a list of at most {limits.SESSION_TYPES_MAX} [type, queues, states, template]",
+]  # fmt: skip
+WatchedQueues = Annotated[
+    list[str], list_of(is_string, limits.HOOKS_MAX), f"must be a list of at most {limits.HOOKS_MAX} strings"
+]
 Settlements = Annotated[
     list[list[Any]], list_of(_is_settlement, BATCH_MAX), "must be a list of [id, fence, number, used, is_unused, pause]"
 ]

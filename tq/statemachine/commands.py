@@ -42,6 +42,8 @@ RETENTION_FORMAT: Final = 6
 """Once the state has this format, tombstones are compact and record their queue, and slices of work are smaller."""
 LIMITS_FORMAT: Final = 6
 """The format of named limits. Once the state has it, tasks that wait for a limit take turns by fair key."""
+HOOKS_FORMAT: Final = 6
+"""The format of completion hooks."""
 MEMBERSHIP_FORMAT: Final = 4
 """The format that all nodes must support before the cluster's members or their addresses can change."""
 DURABLE_FORMAT: Final = 5
@@ -121,6 +123,8 @@ class Op(enum.IntEnum):
     LIMIT_CHANGE = 101
     LIMITS_ACQUIRE = 102
     LIMITS_SETTLE = 103
+    HOOKS_DECLARE = 110
+    HOOKS_REMOVE = 111
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -149,6 +153,7 @@ class Timer(enum.IntEnum):
     RECOUNT = 15  # A finished task that a workflow needed counts toward the size limit again.
     RETIRED_QUEUE = 16  # The name of a reclaimed queue is deleted, because no tombstone refers to it.
     REFERENCES = 18  # The next slice of the references of a purged or continued task is released.
+    HOOK = 19  # A finished task's completion hook is submitted.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
     KEYS_SET = 32  # A change to a queue's key limits or a named limit is applied to the next slice of keys.
@@ -1115,6 +1120,35 @@ class LimitsSettle(Command):
     OP = Op.LIMITS_SETTLE
     SINCE = LIMITS_FORMAT
     items: f.Settlements
+
+
+# ---- Completion hooks (hooks/) ----
+
+
+@attrs.frozen
+class HooksDeclare(Command):
+    """Replace the completion hooks that a worker's code declares, each given as a ``hooks.HookDeclaration``.
+
+    The response is None, SessionLost, or the error of an invalid hook. After an error, nothing has changed.
+    """
+
+    OP = Op.HOOKS_DECLARE
+    SINCE = HOOKS_FORMAT
+    session: f.Id
+    declarations: f.HookDeclarations
+
+
+@attrs.frozen
+class HooksRemove(Command, Auditable):
+    """Stop watching a task type in some queues. The response is the number of hooks that were removed."""
+
+    OP = Op.HOOKS_REMOVE
+    SINCE = HOOKS_FORMAT
+    type: f.Text
+    queues: f.WatchedQueues
+
+    def audit_record(self) -> AuditRecord:
+        return "hook.remove", {"type": self.type, "queues": self.queues}
 
 
 # ---- The key-value store (key_values.py) ----

@@ -15,6 +15,7 @@ from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Advance, Timer
 from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
+from tq.statemachine.hooks import hook_submit
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
@@ -111,6 +112,7 @@ _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.OPERATION: bulk_jobs.expire_operation,
     Timer.RETIRED_QUEUE: tombstones.expire_retired_queue,
     Timer.REFERENCES: earlier_runs.on_timer,
+    Timer.HOOK: hook_submit.on_timer,
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }

@@ -24,6 +24,7 @@ machine's loops cannot afford a call for each row.
 |            | "p", id · "q", id · "c", id, kind u8, position, id, on u8 · "e", position | dependencies, `tq/statemachine/workflows/dependency_edges.py` |
 |            | "yn", hash · "yt", time u64, hash                                | key-value store, `tq/statemachine/key_values.py`       |
 |            | "s", "t"                                                         | schedules, `tq/statemachine/schedules/crons.py`, `statemachine/schedules/app_declared.py` |
+|            | "ah", hash · "as", session · "ap", id · "aw", id                 | completion hooks, `tq/statemachine/hooks/` |
 |            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
@@ -610,6 +611,29 @@ def declared(cron: bytes, plan: bytes = b"") -> bytes:
     all definitions of the schedule.
     """
     return b"tp" + cron + plan
+
+
+HOOKS: Final = b"ah"
+
+
+def hooks_of(type_: str) -> bytes:
+    """Return the key that stores the completion hooks that watch a task type."""
+    return HOOKS + hash_key(type_)
+
+
+def hooks_declared_by(session: bytes) -> bytes:
+    """Return the key that lists the completion hooks that a worker session has declared."""
+    return b"as" + session
+
+
+def pending_hook(id: bytes) -> bytes:
+    """Return the key that stores a completion hook that has been triggered but not yet submitted."""
+    return b"ap" + id
+
+
+def watched_by(id: bytes) -> bytes:
+    """Return the key that stores the ID of the task for which the completion hook ``id`` was submitted."""
+    return b"aw" + id
 
 
 def group(id: bytes) -> bytes:

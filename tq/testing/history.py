@@ -22,6 +22,7 @@ from tq.model.enums import (
     CRON_HEADER,
     FAIL,
     FOLLOW,
+    HOOK_HEADER,
     LIMITED,
     RUN_AGAIN_HEADER,
     STEP_HEADER,
@@ -47,7 +48,7 @@ from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import MISMATCHED
 
 CLIENT = "client"
-BROKER_SUBMITTED_HEADERS = {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER}
+BROKER_SUBMITTED_HEADERS = {CRON_HEADER, HOOK_HEADER, STEP_HEADER, RUN_AGAIN_HEADER}
 OUTCOME_NAMES = {int(outcome): outcome.name.lower() for outcome in Outcome}
 OPERATION_NAMES = {m.CancelTask: "cancel", m.RetryTasks: "retry", m.PurgeTasks: "purge"}
 NS_PER_MS = 1_000_000

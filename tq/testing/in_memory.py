@@ -115,8 +115,8 @@ class Inline(Simulation):
         return [] if id is None else [id]
 
     def _has_work(self) -> bool:
-        """Return whether a task is running or can start now."""
-        if self._runtime.count_tasks(State.RUNNING) or not self._worker.is_idle:
+        """Return whether a task is running or can start now, or a hook is about to be submitted."""
+        if self._runtime.count_tasks(State.RUNNING) or not self._worker.is_idle or self._runtime.has_triggered_hook():
             return True
         leader = self._runtime.leader()
         # Without a leader, the ready tasks cannot be read. Assume that there is work, so that the simulation continues.

@@ -539,6 +539,15 @@ class SimRuntime(SimCluster):
     def count_unfinished(self) -> int:
         return self.count_tasks(*(state for state in State if state not in FINAL_STATES))
 
+    def has_triggered_hook(self, *, only_due: bool = False) -> bool:
+        """Return whether the leader has yet to submit a finished task's hook. ``only_due`` ignores delayed hooks."""
+        leader = self.leader()
+        if leader is None:
+            return False
+        replica = self.broker(leader).replica
+        due_ms = queries.next_due_ms(replica.txn, Timer.HOOK, replica.machine.settings)
+        return due_ms is not None and not (only_due and due_ms > replica.log_time.now_ms())
+
     @property
     def is_in_handler(self) -> bool:
         """Whether the caller is one of this simulation's handlers, or a thread with such a handler's context.

@@ -325,6 +325,8 @@ class Simulation:
         leader = runtime.leader()
         if leader is None or runtime.has_attempts or not all(worker.is_idle for worker in self._workers):
             return False
+        if runtime.has_triggered_hook(only_due=True):
+            return False
         broker = runtime.broker(leader)
         machine, leases_by_session = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
         return broker.is_idle and not any(
@@ -338,6 +340,8 @@ class Simulation:
         waits for any other reason is unfinished. Without a leader, the result is False.
         """
         if not self._has_leader() or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
+            return False
+        if self._runtime.has_triggered_hook():
             return False
         return all(task["reason"] == UNANSWERED for task in self._list_waiting())
 

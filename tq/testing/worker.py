@@ -123,6 +123,7 @@ class Worker:
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if declares_schedules and hasattr(app, "cron_plans") else (),
             declared_limits=getattr(app, "limit_declarations", ()),
+            declared_hooks=getattr(app, "hook_declarations", ()),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
         random = world.random.fork()

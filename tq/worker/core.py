@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -70,6 +70,7 @@ PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO r
 STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
 LIMITS_FEATURE: Final = "limits"
+HOOKS_FEATURE: Final = "hooks"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
@@ -80,8 +81,8 @@ INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
 
-LIMITS_UNSUPPORTED: Final = (
-    "cannot declare the app's limits: the cluster does not support named limits yet. Upgrade every node. "
+DECLARATION_UNSUPPORTED: Final = (
+    "cannot declare the app's {feature}: the cluster does not support them yet. Upgrade every node. "
     "`tq cluster-status` shows which nodes are outdated"
 )
 
@@ -102,7 +103,7 @@ class WorkerCore:
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
-        self._supports_limits = False  # Whether the cluster supported named limits when the worker last connected.
+        self._broker_features: Collection[str] = ()  # What the cluster supported when the worker last connected.
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
         self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
@@ -177,7 +178,7 @@ class WorkerCore:
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
-        self._supports_limits = LIMITS_FEATURE in hello.features
+        self._broker_features = hello.features
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
@@ -365,19 +366,25 @@ class WorkerCore:
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         settings = self.settings
-        # An old broker would ignore the declaration, and the tasks would run without their limits.
-        if settings.declared_limits and not self._supports_limits:
-            self.attempts.is_waiting_for_upgrade = True
-            self._back_off(Unsupported(LIMITS_UNSUPPORTED))
-            return
+        # An old broker would ignore the declaration, and the tasks would run without their limits or hooks.
+        for feature, declared in ((LIMITS_FEATURE, settings.declared_limits), (HOOKS_FEATURE, settings.declared_hooks)):
+            if declared and feature not in self._broker_features:
+                self.attempts.is_waiting_for_upgrade = True
+                self._back_off(Unsupported(DECLARATION_UNSUPPORTED.format(feature=feature)))
+                return
+        # A submission can override a task's queue, so the task is also watched in each queue that this worker serves.
+        hooks = [
+            list(hook._replace(queues=sorted({*hook.queues, *settings.queues}))) for hook in settings.declared_hooks
+        ]
+        features = [feature for feature in Feature if not (hooks and feature is Feature.NO_HOOKS)]
         self._register_rid = self._next_rid()
         # The worker lists its optional features as if they were task types. An old broker then treats each as a type
         # that no task has.
-        types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
+        types = [*self._handlers.types, *features][: limits.SESSION_TYPES_MAX]
         messages.append(
             m.RegisterWorker(
                 self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info,
-                limits=list(settings.declared_limits) or None,
+                limits=list(settings.declared_limits) or None, hooks=hooks or None,
             )
         )  # fmt: skip
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.

@@ -176,6 +176,7 @@ def run_once(
         app_queues=tuple(app_queues),
         crons=loaded.app.cron_plans() if hasattr(loaded.app, "cron_plans") else (),
         declared_limits=getattr(loaded.app, "limit_declarations", ()),
+        declared_hooks=getattr(loaded.app, "hook_declarations", ()),
         prefetch_max=options.prefetch_max,
         blocked_ms_max=options.blocked_ms_max,
         # A worker that restarts itself sets this variable if the brokers had already accepted it.

@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 
 from tq import limits
+from tq.model.hooks import HookDeclaration
 
 
 @attrs.frozen
@@ -24,6 +25,7 @@ class WorkerSettings:
     app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
     crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
     declared_limits: Sequence[list[str]] = ()  # The name, kind and value of each of the app's named limits.
+    declared_hooks: Sequence[HookDeclaration] = ()
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     has_registered_before: bool = False  # Before the worker restarted itself.
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.

@@ -33,6 +33,8 @@ WITHOUT = {
     Op.LIMIT_CHANGE,
     Op.LIMITS_ACQUIRE,
     Op.LIMITS_SETTLE,
+    Op.HOOKS_DECLARE,
+    Op.HOOKS_REMOVE,
 }
 """The commands that need no script, because they have their own tests."""
 

@@ -56,6 +56,8 @@ class Broker(MachineBroker):
                 return m.DeclareCronsReply(request.rid, 1, [None] * len(request.crons))
             case m.Limits():
                 return m.LimitsReply(request.rid, 1, [])
+            case m.Hooks():
+                return m.HooksReply(request.rid, 1, [])
             case m.ChangeLimit():
                 return m.ChangeLimitReply(request.rid, 1, None)
             case m.SetCron():

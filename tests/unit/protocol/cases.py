@@ -651,6 +651,19 @@ CASES: list[tuple[Message, str]] = [
         "00000007 ae 831819182af6",
     ),
     (
+        m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], {}, None, [["echo", ["a"], ["dead"], b"spec"]]),
+        "00000036 06 880250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f68184646563686f81616181646465"
+        "61644473706563",
+    ),
+    (
+        m.Hooks(26, "echo"),
+        "0000000a 3f 83181a646563686f00",
+    ),
+    (
+        m.HooksReply(26, 42, [{"type": "echo", "queue": "a"}]),
+        "0000001a bf 83181a182a81a26474797065646563686f6571756575656161",
+    ),
+    (
         m.Tell(21, [["celeryev", "task.sent", b"hi"]]),
         "0000001b 38 821581836863656c6572796576697461736b2e73656e74426869",
     ),

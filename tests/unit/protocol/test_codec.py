@@ -367,6 +367,7 @@ def test_fast_grant_check_agrees_with_full_check(at: int, value: Any, length: in
 
 
 @pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, 0x3F])
+@pytest.mark.usefixtures("unknown_request_type")
 def test_request_with_too_many_values_is_not_decoded(monkeypatch: pytest.MonkeyPatch, type_: int) -> None:
     """Decoding it would block the broker for seconds."""
     read = []

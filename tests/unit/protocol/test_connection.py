@@ -186,12 +186,12 @@ def test_frames_are_small_before_hello() -> None:
 # ---- requests in flight ----------------------------------------------------------------------------
 
 
-def test_duplicate_request_id_is_rejected() -> None:
+def test_duplicate_request_id_is_rejected(unknown_request_type: int) -> None:
     pair = Pair()
     data = pair.client.send(m.Ping(1))
     with pytest.raises(AssertionError):
         pair.client.send(m.Stats(1))
-    for again in (data, encode_frame(0x3F, cbor.dumps([1]))):
+    for again in (data, encode_frame(unknown_request_type, cbor.dumps([1]))):
         broker = Pair().broker
         broker.receive_data(data + again)
         assert broker.next_event() == m.Ping(1)
@@ -263,12 +263,12 @@ def test_oversized_reply_leaves_request_in_flight() -> None:
 # ---- rejections and fatal errors -------------------------------------------------------------------
 
 
-def test_bad_request_does_not_affect_others() -> None:
+def test_bad_request_does_not_affect_others(unknown_request_type: int) -> None:
     pair = Pair()
     pair.ask(m.Ping(1))
     for raw, kind in (
         (encode_frame(m.GetTask.TYPE, cbor.dumps([2, b"short"])), InvalidRequest),
-        (encode_frame(0x3F, cbor.dumps([2, "?"])), Unsupported),
+        (encode_frame(unknown_request_type, cbor.dumps([2, "?"])), Unsupported),
         (encode_frame(m.Ping.TYPE, cbor.dumps([2, "?"])), Unsupported),
     ):
         pair.broker.receive_data(raw)
@@ -283,9 +283,9 @@ def test_bad_request_does_not_affect_others() -> None:
     assert pair.tell(m.PingReply(1, 1)) == m.PingReply(1, 1)
 
 
-def test_unknown_request_without_an_id_closes() -> None:
+def test_unknown_request_without_an_id_closes(unknown_request_type: int) -> None:
     pair = Pair()
-    pair.broker.receive_data(encode_frame(0x3F, cbor.dumps({})))
+    pair.broker.receive_data(encode_frame(unknown_request_type, cbor.dumps({})))
     refused = pair.broker.next_event()
     assert isinstance(refused, RejectedRequest)
     assert refused.rid is None

@@ -53,6 +53,9 @@ class Authorizer:
         if isinstance(message, m.GiveUp) and message.claim is not None:
             # Any client may abandon a request, but abandoning a claim releases tasks, which only a worker may do.
             required = Permission.WORK
+        elif isinstance(message, m.Hooks) and message.remove is not None:
+            rule = message.REMOVE_ACCESS
+            required = rule.permissions
         uses_private_entries = _uses_only_private_entries(principal, message)
         # Each API key has a private prefix in the key-value store. A request that stays within that prefix is also
         # allowed with the OPERATE permission, and queue restrictions do not apply to it. Having any one of the

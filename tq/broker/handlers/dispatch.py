@@ -35,6 +35,7 @@ from tq.broker.handlers.bulk_jobs import JobHandlers
 from tq.broker.handlers.durable_tasks import DurableTaskHandlers
 from tq.broker.handlers.failures import FailureHandlers
 from tq.broker.handlers.history import HistoryHandlers
+from tq.broker.handlers.hooks import HookHandlers
 from tq.broker.handlers.key_values import KeyValueHandlers
 from tq.broker.handlers.named_limits import LimitHandlers
 from tq.broker.handlers.promises import PromiseHandlers
@@ -117,7 +118,7 @@ class Dispatcher:
         self._handlers = collect_handlers(
             self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
-            LimitHandlers(replica, leadership, auditor),
+            LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor),
         )  # fmt: skip
 
     @handles(m.Tell)

@@ -27,6 +27,7 @@ from tq.broker.core.deferred_replies import join_results, make_responder, run_or
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
 from tq.broker.core.requester import Requester
+from tq.broker.handlers.hooks import restrict_declarations
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import WorkerSession, session_lost_error
 from tq.broker.replica.replica import Replica
@@ -66,7 +67,7 @@ class WorkerHandlers:
 
     @handles(m.RegisterWorker)
     def register(self, requester: Requester, message: m.RegisterWorker) -> None:
-        """Open a worker session, declare its limits, and reply with its lease, heartbeat and session intervals."""
+        """Open a worker session, declare its limits and hooks, and reply with its lease and heartbeat settings."""
         types, queues = message.types, message.queues
         check_range("types", len(types), 1, limits.SESSION_TYPES_MAX)
         check_range("queues", len(queues), 1, limits.SESSION_QUEUES_MAX)
@@ -81,17 +82,17 @@ class WorkerHandlers:
                 message.rid, index, lease_config.lease_ms, lease_config.heartbeat_ms, lease_config.session_ms
             )
 
-        respond, declarations = make_responder(requester, message.rid, reply), message.limits or []
+        respond, declarations = make_responder(requester, message.rid, reply), _list_declarations(requester, message)
 
-        def declare_limits(result: object, _index: int) -> None:
-            """Declare the limits only after the session has opened, because it may belong to another API key."""
-            if isinstance(result, TqError):
-                respond(result, 0)
+        def declare_next(result: object, index: int) -> None:
+            """Propose the declarations only after the session has opened, because it may belong to another API key."""
+            if isinstance(result, TqError) or not declarations:
+                respond(result, index)
                 return
-            command = commands.LimitsDeclare(message.session, declarations)
-            size = SESSION_COMMAND_BYTES + sum(map(text_bytes, declarations))
+            command = declarations.pop(0)
+            operations, size = len(command.declarations), SESSION_COMMAND_BYTES + len(cbor.dumps(command.declarations))
             run_or_send_error(
-                requester, message.rid, lambda: self._leadership.propose(command, len(declarations), size, respond)
+                requester, message.rid, lambda: self._leadership.propose(command, operations, size, declare_next)
             )
 
         fields, key_id = (message.session, message.name, types, queues), requester.principal.key
@@ -100,7 +101,7 @@ class WorkerHandlers:
             operations=1,
             # This estimates the command's size in bytes, with 64 for its other fields.
             size=64 + text_bytes(types) + text_bytes(queues),
-            done=declare_limits if declarations else respond,
+            done=declare_next,
         )
 
     def _mark_new_version(self, worker: WorkerSession) -> None:
@@ -426,3 +427,15 @@ def _split_report(txn: ReadTxn, items: list[Any]) -> list[tuple[list[Any], int]]
         part.append(item)
         total += operations
     return [*parts, (part, total)]
+
+
+def _list_declarations(
+    requester: Requester, message: m.RegisterWorker
+) -> list[commands.LimitsDeclare | commands.HooksDeclare]:
+    """Return the commands that declare a registering worker's named limits and completion hooks, if it has any."""
+    declarations: list[commands.LimitsDeclare | commands.HooksDeclare] = []
+    if message.limits:
+        declarations.append(commands.LimitsDeclare(message.session, message.limits))
+    if message.hooks:
+        declarations.append(commands.HooksDeclare(message.session, restrict_declarations(requester, message.hooks)))
+    return declarations

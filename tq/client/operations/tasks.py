@@ -30,6 +30,7 @@ from tq.client.operations.bulk_jobs import BulkOperations
 from tq.client.operations.cluster import ClusterOperations
 from tq.client.operations.durable_tasks import DurableTaskOperations
 from tq.client.operations.groups import GroupOperations
+from tq.client.operations.hooks import HookOperations
 from tq.client.operations.named_limits import LimitOperations
 from tq.client.operations.promises import PromiseOperations
 from tq.client.operations.queues import QueueOperations
@@ -68,6 +69,7 @@ class Operations(
     BulkOperations,
     ScheduleOperations,
     LimitOperations,
+    HookOperations,
     ClusterOperations,
     ApiKeyOperations,
     StreamOperations,

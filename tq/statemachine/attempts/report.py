@@ -11,7 +11,6 @@ time.
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import Any, Final
 
 from tq import limits
@@ -77,7 +76,6 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     items: list[list[Any]] = command.items
     session, random_bits = command.session, command.draw
     ids = [item[ITEM_ID] for item in items]
-    queues_with_retention = ctx.queue_settings.with_retention
     # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
@@ -115,7 +113,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
             continue
         prefix, attempt, crashes, counts, current_fence, started, _, spec_bytes = unpack(raw)
         if prefix not in header_classes:
-            header_classes[prefix] = _parse_header_class(prefix, queues_with_retention)
+            header_classes[prefix] = _parse_header_class(ctx, prefix)
         header_class = header_classes[prefix]
         if header_class is None or current_fence != fence:
             current_class = None
@@ -182,17 +180,21 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     return responses
 
 
-def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) -> HeaderClass | None:
+def _parse_header_class(ctx: ApplyContext, prefix: bytes) -> HeaderClass | None:
     """Return what is needed to complete a running task in bulk, or None if the task must be handled individually.
 
     ``prefix`` is the start of the task's packed record, with its state, flags, priority, queue and type. Tasks with the
     same prefix share the result, which includes the new prefix with the state COMPLETED.
 
-    A task must be handled individually if it is not running, has special options or another record version, or is in a
-    queue with its own retention period.
+    A task must be handled individually if it is not running, has special options or another record version, is in a
+    queue with its own retention period, or triggers a completion hook.
     """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
-    if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in queues_with_retention or version != RECORD_VERSION:
+    if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or version != RECORD_VERSION:
+        return None
+    if queue in ctx.queue_settings.with_retention or (
+        ctx.hooks.by_type and ctx.hooks.find_template(ctx.types.names[type_], ctx.queues.names[queue], "completed")
+    ):
         return None
     return HeaderClass(_COMPLETED, flags, reason, priority, queue, type_)
 

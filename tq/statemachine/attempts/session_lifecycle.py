@@ -18,6 +18,7 @@ from tq.statemachine.attempts.report import release
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
 from tq.statemachine.durable import undo
+from tq.statemachine.hooks import declarations as hook_declarations
 from tq.statemachine.limits import limit_changes
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
@@ -57,6 +58,7 @@ def open_session(
     ctx.sessions[session.id] = session
     session.save(ctx.txn)
     ctx.sessions_opened.append(session.id)
+    hook_declarations.on_session_open(ctx, session)
     return None
 
 
@@ -129,6 +131,7 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     # The worker no longer counts as declaring the schedules that its app defines.
     app_declared.on_session_end(ctx, id)
     limit_changes.on_session_end(ctx, id)
+    hook_declarations.on_session_end(ctx, id)
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:

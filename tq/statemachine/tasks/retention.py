@@ -123,10 +123,11 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
-    if task.flags & t.HAS_PARENTS:  # The task depended on, awaited or delegated to other tasks.
+    if task.flags & t.HAS_PARENTS:  # The task depended on, awaited, watched or delegated to other tasks.
         task_inputs = inputs.read_inputs(txn, task.id)
         release_inputs(ctx, task, is_purging=True)
         txn.delete(Table.KEYS, keys.inputs(task.id))
+        txn.delete(Table.KEYS, keys.watched_by(task.id))
         # This row names the task to which this task had delegated its result.
         txn.delete(Table.KEYS, keys.followed(task.id))
         suspend.clear(ctx, task)

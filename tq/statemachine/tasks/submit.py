@@ -329,6 +329,18 @@ def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
     return _submit_general(ctx, _AcceptedBatch(ctx.txn), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
 
 
+def submit_hook(ctx: ApplyContext, spec: Spec) -> bool:
+    """Create a completion hook's task, regardless of its queue's maximum length and default expiry.
+
+    Return False if a client has taken its ID, or if the cluster has no capacity for its names.
+    """
+    is_id_taken = _find_state(ctx.txn, _AcceptedBatch(ctx.txn), spec.id) is not None
+    if is_id_taken or not has_name_capacity(ctx, [(spec.type, spec.queue, spec.priority)]):
+        return False
+    _create(ctx, spec, encode(spec), is_hook=True)
+    return True
+
+
 def _submit_general(
     ctx: ApplyContext, batch: _AcceptedBatch, command: Submit, parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
@@ -695,7 +707,9 @@ def _check_queue_length(ctx: ApplyContext, batch: _AcceptedBatch, queue: str) ->
     return full
 
 
-def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None = None) -> None:
+def _create(
+    ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None = None, *, is_hook: bool = False
+) -> None:
     """Store a validated task, acquire its keys, and enqueue it or make it wait for its dependencies.
 
     ``raw`` is the encoded spec, and ``member`` is the task's group membership. The header flags record which options
@@ -707,6 +721,9 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
     if settings is not None:
         spec = _with_queue_defaults(spec, raw, settings)
     task = _new_task(ctx, spec, len(stored))
+    if is_hook:
+        spec = spec._replace(expires_in_ms=None)
+        task.flags |= t.HAS_PARENTS  # Completing or purging the hook then releases the watched task.
     # One report can end a thousand attempts. It must not read a large spec for each to find its retry policy or TTL.
     is_costly_to_read = (
         len(stored) > _SMALL_SPEC_BYTES_MAX

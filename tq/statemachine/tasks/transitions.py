@@ -29,6 +29,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
 from tq.statemachine.commands import LIMITS_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import pause_record, references, undo
+from tq.statemachine.hooks import trigger
 from tq.statemachine.limits import fair_lines, fairness, key_limits, task_limits
 from tq.statemachine.tasks import debounce, retained_bytes
 from tq.statemachine.tasks import task as t
@@ -273,6 +274,20 @@ def to_final(
         undo.schedule(ctx, task, was_interrupted=was_interrupted)
     if task.flags & t.HAS_CHILDREN:
         notify_children(ctx, task, PARENT_ENDED)
+    if ctx.hooks.by_type and (template := trigger.find_template(ctx, task)):
+        # After a lost lease, the worker may only have lost contact.
+        _trigger_hook(ctx, task, template, may_be_running=was_interrupted or event is Event.CRASH)
+
+
+def _trigger_hook(ctx: ApplyContext, task: Task, template: bytes, *, may_be_running: bool) -> None:
+    """Retain a task that has just finished for its completion hook, and have that hook submitted.
+
+    If the task's handler may still be running, the hook waits for one lease, by when the worker has noticed.
+    """
+    if not inputs.has_consumer(ctx.txn, task):
+        task.flags |= t.HAS_CHILDREN
+        pause_retention(ctx, task)
+    trigger.schedule(ctx, task.id, template, ctx.settings.lease_ms if may_be_running else 0)
 
 
 def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:

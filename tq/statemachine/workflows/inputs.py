@@ -127,11 +127,11 @@ def save_delegate(txn: Txn, id: bytes, delegate_id: bytes, parameter: str) -> No
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
     """Record that a task no longer needs its parents' results. Return the parents that no other task needs."""
     unneeded = []
+    watched = txn.get(Table.KEYS, keys.watched_by(task.id))  # A completion hook reads the task that triggered it.
     # The task may also have been waiting for a task to which it delegated its own result, which `next_attempt_inputs`
     # adds.
-    for parent in dict.fromkeys(
-        [parent for parent, _parameter in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
-    ):
+    parents = [parent for parent, _parameter in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
+    for parent in dict.fromkeys(parents if watched is None else [*parents, watched]):
         # Each task that needs a parent's result (a consumer) has one such row.
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
             unneeded.append(parent)

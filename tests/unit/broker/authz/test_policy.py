@@ -77,6 +77,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
     m.Limits: [(), ("salaries",)],
+    m.Hooks: [(), ("work",)],
     m.ChangeLimit: [("salaries", "resume")],
     m.AcquireLimits: [(SESSION, HIDDEN, 1, 2, [[name, None, 1]]) for name in ("mail", "salaries")],
     m.SettleLimits: [(SESSION, [[HIDDEN, 1, 2, [], False, pause]]) for pause in (None, ["salaries", None, 5])],

@@ -48,6 +48,7 @@ REQUESTS = {
     m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": cron_task()}]]),
     m.ChangeLimit: ("api", "set", None, "rate", "5/s"),
     m.Limits: (),
+    m.Hooks: (),
     m.AcquireLimits: (SESSION, task_id(1), 1, 2, [["api", None, 1]]),
     m.SettleLimits: (SESSION, [[task_id(1), 1, 2, [], False, None]]),
     m.GetInputs: (SESSION, task_id(1), 1, b""),

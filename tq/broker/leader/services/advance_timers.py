@@ -88,7 +88,7 @@ class TimerService:
         A timeout leads to a retry with a random backoff. The command carries the random bits, so that every node
         computes the same backoff.
         """
-        command = Advance(int(kind), limits.ADVANCE_SLICE_TASKS, self._random.below(1 << 32))
+        command = Advance(int(kind), _slice_size(kind), self._random.below(1 << 32))
         try:
             # After the command come its cost in operations, its approximate size in bytes, and the callback for its
             # result.
@@ -102,5 +102,10 @@ class TimerService:
     def _on_applied(self, kind: Timer, result: object) -> None:
         """Propose the next batch of timers immediately if the applied one was full, because more may be due."""
         self._in_flight.discard(kind)
-        if isinstance(result, int) and result >= limits.ADVANCE_SLICE_TASKS:
+        if isinstance(result, int) and result >= _slice_size(kind):
             self._advance(kind)
+
+
+def _slice_size(kind: Timer) -> int:
+    """Return how many timers one command fires. Submitting a hook takes several times as long as a state change."""
+    return limits.HOOK_SLICE_TASKS if kind is Timer.HOOK else limits.ADVANCE_SLICE_TASKS

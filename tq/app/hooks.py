@@ -1,0 +1,247 @@
+"""Completion hooks: their declaration with ``@app.on_finished``, and the handler that runs them in a worker.
+
+A hook's payload has only the watched task's ID. The handler reads that task from the leader, so a hook that runs late
+sees the task's current state instead of the one that triggered it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, get_origin
+
+import attrs
+
+from tq import limits
+from tq.app.call_limits import CallLimits
+from tq.app.definition import BadArguments, Definition
+from tq.app.effects import Effects, arun_effects, client_call, run_effects
+from tq.app.handle import remote_error
+from tq.app.interfaces import AppInterface
+from tq.app.invoke import Arguments, TaskInvoker
+from tq.app.limit import Limit
+from tq.app.options import EXECUTION_OPTIONS, ErrorMatcher, static_spec_fields
+from tq.app.serialization.codecs import Codec, Hints
+from tq.app.serialization.custom_codecs import guarded
+from tq.app.serialization.resolve_hints import resolve_hints
+from tq.app.serialization.typed_json import UnresolvedHint
+from tq.app.streams import PartPublisher
+from tq.app.task import BoundTask
+from tq.client.models import TaskInfo
+from tq.client.specs import TaskSpec, encode
+from tq.client.sync_client import Client
+from tq.client.task_records import Retry
+from tq.errors import ConfigError, InvalidRequest, NotFound, PayloadTooLarge, RemoteError
+from tq.model.enums import CRON_HEADER, NO_FAILURE
+from tq.model.hooks import HookDeclaration, check_states, check_template, read_watched_id
+from tq.worker.context import Context
+
+R_co = TypeVar("R_co", covariant=True)
+FinalState = Literal["completed", "cancelled", "expired", "skipped", "dead"]
+
+_PART_PAYLOAD: Final = 1
+_PART_RESULT: Final = 2
+_IGNORED_REASONS: Final = frozenset(reason.name.lower() for reason in NO_FAILURE)
+
+
+@attrs.frozen
+class Finished(Generic[R_co]):
+    """A finished task, as its completion hook receives it. See ``App.on_finished``.
+
+    Attributes:
+        id: The task's ID.
+        state: ``completed``, ``cancelled``, ``expired``, ``skipped`` or ``dead``.
+        reason: Why the task is in that state, such as ``attempts`` or ``deadline`` for a dead task, or None.
+        result: The task's result if it completed, and otherwise None.
+        error: None if the task completed. Otherwise, the error of its last failed attempt, or a description of its
+            final state if no attempt failed.
+    """
+
+    id: str
+    state: FinalState
+    reason: str | None = None
+    result: R_co | None = None
+    error: RemoteError | None = None
+
+
+class HookOptions(TypedDict, total=False):
+    """The options of ``App.task`` that a completion hook can have."""
+
+    name: str | None
+    priority: int
+    retry: Retry | None
+    retry_on: ErrorMatcher | Iterable[ErrorMatcher] | None
+    give_up_on: ErrorMatcher | Iterable[ErrorMatcher] | None
+    delay: float | None
+    timeout: float | None
+    deadline: float | None
+    result_ttl: float | None
+    undo_after: float | None
+    tags: Iterable[str] | None
+    headers: Mapping[str, str] | None
+    limits: Sequence[Limit] | None
+    executor: Literal["thread", "process"] | None
+    runtime: Literal["trio", "asyncio"] | None
+    codec: Codec | None
+
+
+class Hook:
+    """A function that runs when the task ``watched`` finishes. Raises ``ConfigError`` if it cannot."""
+
+    def __init__(
+        self, watched: BoundTask[..., Any], definition: Definition, states: Iterable[str], options: Mapping[str, Any]
+    ) -> None:
+        self.watched = watched
+        self.definition = definition
+        self.queue: str = options["queue"]
+        self._check_function()
+        try:
+            if isinstance(states, str) or not isinstance(states, Iterable):
+                raise InvalidRequest.of("states", states, 'must be a list, such as ["dead", "cancelled"]')
+            self.states = check_states(list(states))
+            self._template = _encode_template(definition.name, options)
+        except (InvalidRequest, PayloadTooLarge) as error:
+            raise ConfigError(f"hook {definition.name}: {error.message}") from error
+
+    def declaration(self) -> HookDeclaration:
+        """Return the hook in the form that a worker sends to the broker, for the watched task's declared queue."""
+        return HookDeclaration(self.watched.name, [self.watched.queue], self.states, self._template)
+
+    def fetch_arguments(self, payload: bytes) -> Effects[Arguments | None]:
+        """Read the watched task, and return the function's arguments. Return None if it must not be called."""
+        try:
+            id = read_watched_id(payload)
+        except InvalidRequest as error:
+            raise BadArguments(error) from error
+        parameters = self.definition.parameters
+        parts = _PART_RESULT | (_PART_PAYLOAD if self._argument_names else 0)
+        try:
+            # A follower might still show the task as running.
+            info: TaskInfo = yield client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True)
+        except NotFound as error:
+            error.add_note("A hook's worker needs an API key that may access the watched task's queue.")
+            raise
+        if info.type != self.watched.name:
+            problem = f"{self.definition.name} watches {self.watched.name}, but task {id} has the type {info.type}"
+            raise BadArguments(InvalidRequest(problem), may_fit_elsewhere=True)
+        if info.state not in self.states or info.reason in _IGNORED_REASONS:
+            return None
+        return parameters.unbind({parameters.positional[0]: self._describe(info), **self._read_arguments(info)})
+
+    @cached_property
+    def _argument_names(self) -> list[str]:
+        """The parameters that receive the watched task's arguments."""
+        return self.definition.parameters.names[1:]
+
+    def _check_function(self) -> None:
+        name, parameters, watched = self.definition.name, self.definition.parameters, self.watched.definition
+        module = getattr(watched.function, "__module__", None)
+        if getattr(self.definition.function, "__module__", None) != module:
+            raise ConfigError(
+                f"hook {name} must be defined in the module of its task, {module}. Otherwise a worker that imports only "
+                "the task would remove the hook. Move the hook there."
+            )
+        first = parameters.positional[0] if parameters.positional else None
+        if first is None or (first in watched.parameters.names and not self._is_finished_hint(first)):
+            raise ConfigError(
+                f"hook {name} has no parameter for the finished task. Add `task: Finished` as its first parameter."
+            )
+        for parameter in self._argument_names:
+            if parameter not in watched.parameters.names:
+                raise ConfigError(
+                    f"hook {name} has the parameter {parameter!r}, but {watched.name} has no parameter with that name "
+                    f"(its parameters: {', '.join(watched.parameters.names) or 'none'}). After its first parameter, a "
+                    f"hook receives the task's arguments by name. Rename or remove {parameter!r}."
+                )
+
+    def _is_finished_hint(self, parameter: str) -> bool:
+        # The cached hints must not be resolved yet, because the module may define more types further down.
+        hint = resolve_hints(self.definition.function, self.definition.resources)[0][parameter]
+        return (get_origin(hint) or hint) is Finished or isinstance(hint, UnresolvedHint)
+
+    def _describe(self, info: TaskInfo) -> Finished[Any]:
+        state: Any = info.state
+        if state != "completed":
+            return Finished(info.id, state, info.reason, error=remote_error(info))
+        try:
+            return Finished(info.id, state, info.reason, result=self.watched.decode(info))
+        except InvalidRequest as error:
+            problem = InvalidRequest(f"cannot pass the result of task {info.id} to its hook: {error.message}")
+            raise BadArguments(problem, may_fit_elsewhere=True) from error
+
+    def _read_arguments(self, info: TaskInfo) -> dict[str, Any]:
+        """Return the arguments that the hook names. Those that are unavailable are left to the hook's defaults."""
+        if not self._argument_names:
+            return {}
+        watched = self.watched.definition
+        # An omitted argument had its default, unless a previous task of a workflow may have supplied it.
+        defaults = {} if info.depends_on and CRON_HEADER not in info.headers else watched.parameters.defaults
+        decoded, arguments = self._decode(info, watched.hints), {}
+        for name in self._argument_names:
+            # An invalid argument is a common cause of a dead task, and must not hide the other arguments.
+            values = decoded if isinstance(decoded, dict) else self._decode(info, self._single_hints[name])
+            if isinstance(values, dict) and (name in values or name in defaults):
+                arguments[name] = values[name] if name in values else defaults[name]
+            elif name in self.definition.parameters.required:
+                cause = "its payload does not contain it" if isinstance(values, dict) else values
+                raise BadArguments(
+                    InvalidRequest(
+                        f"{self.definition.name}() cannot get the argument {name!r} of task {info.id}: {cause}. Give "
+                        "the hook's parameter a default, and then retry the hook"
+                    )
+                )
+        return arguments
+
+    @cached_property
+    def _single_hints(self) -> dict[str, Hints]:
+        """For each argument, the watched task's parameter types, in which all other parameters accept any value."""
+        hints = self.watched.definition.hints
+        return {name: Hints(dict.fromkeys(hints, Any) | {name: hints[name]}) for name in self._argument_names}
+
+    def _decode(self, info: TaskInfo, hints: Hints) -> dict[str, Any] | str:
+        """Return the watched task's arguments by name, or the reason why its payload cannot be decoded."""
+        codec = guarded(self.watched.definition.codec)
+        try:
+            return dict(codec.decode(info.payload or b"", info.content_type or "", hints))
+        except InvalidRequest as error:
+            return error.message
+        except OSError:  # The codec may depend on a service, so a retry may help.
+            raise
+        except Exception as error:  # noqa: BLE001  # A custom codec can raise anything.
+            return f"its codec raised {type(error).__name__}"
+
+
+class HookInvoker(TaskInvoker):
+    """Calls a hook's function on behalf of the worker."""
+
+    def __init__(self, hook: Hook, app: AppInterface, publisher: PartPublisher, limits: CallLimits | None) -> None:
+        super().__init__(hook.definition, app, publisher, is_durable=False, limits=limits)
+        self._hook = hook
+
+    def _call(
+        self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
+    ) -> Any:
+        arguments = run_effects(self._hook.fetch_arguments(payload))
+        return None if arguments is None else super()._call(payload, context, resources, arguments)
+
+    async def _acall(
+        self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
+    ) -> Any:
+        arguments = await arun_effects(self._hook.fetch_arguments(payload))
+        return None if arguments is None else await super()._acall(payload, context, resources, arguments)
+
+    @property
+    def handler(self) -> Callable[..., Any]:
+        """The function that the worker calls for each attempt."""
+        return self.arun if self._hook.definition.is_async else self.run
+
+
+def _encode_template(name: str, options: Mapping[str, Any]) -> bytes:
+    """Encode the task that the broker submits. It has no named limits, because the worker adds those when it runs."""
+    if callable(options.get("tags")):
+        raise InvalidRequest.of("tags", options["tags"], "must be a list of strings, because the broker submits hooks")
+    fields = static_spec_fields({option: value for option, value in options.items() if option not in EXECUTION_OPTIONS})
+    fields.setdefault("retry", Retry(max_attempts=limits.HOOK_ATTEMPTS_DEFAULT))
+    template = encode(TaskSpec(name, **fields), bytes(limits.ID_BYTES))
+    check_template(template)
+    return template

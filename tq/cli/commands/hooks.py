@@ -1,0 +1,61 @@
+"""``tq hooks``: list and remove completion hooks."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, has_no_subcommand, reports_errors
+from tq.cli.console import print_message
+from tq.cli.output import render
+from tq.errors import NotFound
+
+COLUMNS = ("type", "queue", "hook", "hook_queue", "states", "workers")
+
+
+def register(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(list_hooks)
+    group.command("list", hidden=True)(list_hooks)
+    group.command("remove")(remove)
+    app.add_typer(group, name="hooks", short_help="List or remove completion hooks.")
+
+
+@reports_errors
+def list_hooks(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+    """List and remove completion hooks.
+
+    Without a subcommand, this lists each watched task type and queue with its hook.
+
+    Example: tq hooks
+    """
+    if not has_no_subcommand(context):
+        return
+    with connect(context, common) as client:
+        rows = [render.to_json(hook) for hook in client.hooks()]
+    render.print_rows(get_env(context), common.output, rows, COLUMNS, COLUMNS)
+    if not rows and common.output is Format.TABLE:
+        print_message("there are no completion hooks. Declare one with `@app.on_finished`, and start a worker")
+
+
+@reports_errors
+def remove(
+    context: typer.Context,
+    type_: Annotated[str, typer.Argument(metavar="TYPE", help="The watched task type.")],
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
+    """Stop watching a task type in all queues.
+
+    Hooks that were already triggered still run.
+
+    Example: tq hooks remove shop.checkout
+    """
+    with connect(context, common) as client:
+        removed = client.remove_hooks(type_)
+    if not removed:
+        raise NotFound(f"no hook watches the task type {type_!r}. `tq hooks` lists the watched types")
+    render.print_rows(get_env(context), common.output, list(map(render.to_json, removed)), COLUMNS, COLUMNS)
+    if common.output is Format.TABLE:
+        is_declared = any(hook.workers for hook in removed)
+        print_message("removed. It returns when a worker that declares it starts" if is_declared else "removed")

@@ -1,0 +1,91 @@
+"""The formats of completion hooks, which are tasks that the broker submits when a *watched* task finishes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypedDict
+from uuid import UUID
+
+from tq import limits
+from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.model.enums import FINAL_STATE_NAMES, HOOK_HEADER, STATE_NAMES
+from tq.model.task_spec import Spec, parse
+
+HOOK_STATES: Final = tuple(name for name in STATE_NAMES if name in FINAL_STATE_NAMES)
+"""The states that a hook can select."""
+_ID_FIELD: Final = "id"
+_ORDER_KEY_PREFIX: Final = "tq-hook:"
+_TEMPLATE_FIELDS: Final = frozenset(
+    {"type", "queue", "priority", "delay_ms", "timeout_ms", "deadline_ms", "retry", "tags", "headers", "result_ttl_ms", "undo_after_ms"}
+)  # fmt: skip
+_EMPTY_SPEC: Final = Spec(bytes(limits.ID_BYTES), "", b"")
+
+
+class HookDeclaration(NamedTuple):
+    """A hook as a worker declares it.
+
+    Attributes:
+        type: The watched task type.
+        queues: The queues in which that type is watched.
+        states: The final states that trigger the hook.
+        template: The encoded task to submit, with a zero ID and no payload.
+    """
+
+    type: str
+    queues: list[str]
+    states: list[str]
+    template: bytes
+
+
+class HookView(TypedDict):
+    """The hook that applies to one task type in one queue. ``workers`` counts the sessions that declare it."""
+
+    type: str
+    queue: str
+    hook: str
+    hook_queue: str
+    states: list[str]
+    workers: int
+
+
+def check_states(states: Sequence[object]) -> list[str]:
+    """Return the distinct states in their canonical order. Raises ``InvalidRequest`` unless all are final states."""
+    for state in states:
+        if state not in HOOK_STATES:
+            raise InvalidRequest.of("states", state, f"must be one of the final states {', '.join(HOOK_STATES)}")
+    return [state for state in HOOK_STATES if state in states]
+
+
+def check_template(template: bytes) -> Spec:
+    """Parse a hook's encoded task. Raises a ``TqError`` if it is invalid, or has an option that could drop a hook."""
+    if len(template) > limits.HOOK_TASK_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the hook's options take {len(template):,} bytes, but the limit is {limits.HOOK_TASK_BYTES_MAX:,}. Use "
+            "fewer tags and headers",
+            detail={"field": "hooks", "value": len(template), "bound": limits.HOOK_TASK_BYTES_MAX},
+        )
+    spec = parse(template)
+    for field, value, default in zip(Spec._fields, spec, _EMPTY_SPEC, strict=True):
+        if value != default and field not in _TEMPLATE_FIELDS:
+            raise InvalidRequest.of(field, value, "a hook's task cannot have this option")
+    return spec
+
+
+def build_hook(template: bytes, id: bytes, watched_id: bytes) -> Spec:
+    """Return the hook task for a watched task. All hooks of that task share an order key, so they never overlap."""
+    watched = str(UUID(bytes=watched_id))
+    payload = f'{{"{_ID_FIELD}":"{watched}"}}'.encode()
+    spec = parse(template)
+    headers = tuple(sorted({**dict(spec.headers), HOOK_HEADER: watched}.items()))
+    return spec._replace(
+        id=id, payload=payload, content_type="application/json", headers=headers, order_key=_ORDER_KEY_PREFIX + watched
+    )
+
+
+def read_watched_id(payload: bytes) -> str:
+    """Return the watched task's ID from a hook's payload. Raises ``InvalidRequest`` for any other payload."""
+    try:
+        return str(UUID(json.loads(payload)[_ID_FIELD]))
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise InvalidRequest(f'a hook\'s payload must be {{"{_ID_FIELD}": "ID of the finished task"}}') from error

@@ -1,0 +1,148 @@
+"""The commands that define completion hooks: HOOKS_DECLARE from workers, and HOOKS_REMOVE from operators.
+
+As for schedules, the newest of the versions that open sessions declare applies. A route that no session declares
+persists, because tasks also finish while all workers are down. It is deleted once an open session shows that the code
+no longer has the hook. Such a session serves the route's type and queue, and has either declared its other hooks or
+listed ``Feature.NO_HOOKS``. Any other session proves nothing: its worker is old, is not written in Python, or is about
+to declare its hooks.
+
+KEYS has a row for each session that has declared hooks: CBOR ``[[type, [[queue, version's position], ...]], ...]``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tq import limits
+from tq.errors import InvalidRequest, PayloadTooLarge, SessionLost, TqError, Unsupported
+from tq.model import cbor
+from tq.model.enums import Feature
+from tq.model.hooks import HookDeclaration, check_states, check_template
+from tq.model.task_spec import check_name
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.commands import HooksDeclare, HooksRemove
+from tq.statemachine.hooks.hook_index import Version
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def declare(ctx: ApplyContext, command: HooksDeclare) -> TqError | None:
+    """Replace the hooks that a worker session declares."""
+    session = ctx.sessions.get(command.session)
+    if session is None:
+        return SessionLost("cannot declare hooks: the worker session has ended. Open a new session")
+    try:
+        declarations = _validate(ctx, [HookDeclaration(*row) for row in command.declarations])
+    except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
+        return error
+    # The new versions are counted before the old ones are withdrawn, so that an unchanged version keeps its age.
+    previous = _read_declared(ctx, session.id)
+    declared = [[declaration.type, _add(ctx, declaration)] for declaration in declarations]
+    ctx.txn.put(Table.KEYS, keys.hooks_declared_by(session.id), cbor.dumps(declared))
+    _withdraw(ctx, previous)
+    _delete_obsolete(ctx, session.types, [session])
+    return None
+
+
+def remove(ctx: ApplyContext, command: HooksRemove) -> int:
+    """Delete the hooks of a task type in some queues, even if sessions declare them. Return how many existed."""
+    routes = ctx.hooks.by_type.get(command.type)
+    if routes is None:
+        return 0
+    removed = [queue for queue in command.queues if routes.pop(queue, None)]
+    ctx.hooks.save(ctx.txn, command.type)
+    return len(removed)
+
+
+def on_session_open(ctx: ApplyContext, session: Session) -> None:
+    """Delete the undeclared hooks that a new session shows to be obsolete."""
+    _delete_obsolete(ctx, session.types, [session])
+
+
+def on_session_end(ctx: ApplyContext, session: bytes) -> None:
+    """Withdraw an ended session's declarations."""
+    if ctx.txn.get(Table.KEYS, keys.hooks_declared_by(session)) is not None:
+        declared = _read_declared(ctx, session)
+        ctx.txn.delete(Table.KEYS, keys.hooks_declared_by(session))
+        _withdraw(ctx, declared)
+
+
+def _validate(ctx: ApplyContext, declarations: list[HookDeclaration]) -> list[HookDeclaration]:
+    """Return the declarations in canonical form, or raise the error of the first invalid one."""
+    valid: dict[str, HookDeclaration] = {}
+    route_count = sum(map(len, ctx.hooks.by_type.values()))
+    for type_, queues, states, template in declarations:
+        if check_name("hooks.type", type_) in valid:
+            raise InvalidRequest.of("hooks.type", type_, "a task type can have only one hook")
+        check_template(template)
+        distinct = sorted({check_name("hooks.queues", queue) for queue in queues})
+        valid[type_] = HookDeclaration(type_, distinct, check_states(states), template)
+        route_count += len(set(distinct) - ctx.hooks.by_type.get(type_, {}).keys())
+        if route_count > limits.HOOKS_MAX:
+            raise InvalidRequest.of(
+                "hooks.type",
+                type_,
+                f"a cluster can watch at most {limits.HOOKS_MAX:,} pairs of task type and queue. Let each worker serve "
+                "fewer queues, or delete unused hooks with `tq hooks remove`",
+            )
+    return list(valid.values())
+
+
+def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
+    """Count one more session for a hook. Return ``[queue, version's position]`` for each of its routes."""
+    type_, queues, states, template = declaration
+    routes = ctx.hooks.by_type.setdefault(type_, {})
+    position = keys.POSITION.pack(*ctx.next_position())
+    positions = []
+    for queue in queues:
+        versions = routes[queue] = [version for version in routes.get(queue, ()) if version.sessions]
+        version = next((item for item in versions if (item.states, item.template) == (states, template)), None)
+        if version is None:
+            version = Version(states, template, position)
+            versions.append(version)
+        version.sessions += 1
+        positions.append([queue, version.position])
+    ctx.hooks.save(ctx.txn, type_)
+    return positions
+
+
+def _read_declared(ctx: ApplyContext, session: bytes) -> list[Any]:
+    raw = ctx.txn.get(Table.KEYS, keys.hooks_declared_by(session))
+    return [] if raw is None else list(cbor.loads(raw))
+
+
+def _withdraw(ctx: ApplyContext, declared: list[Any]) -> None:
+    """Count one session less for each of these versions. An operator may have removed some of them."""
+    watched = [(type_, positions) for type_, positions in declared if type_ in ctx.hooks.by_type]
+    for type_, positions in watched:
+        routes = ctx.hooks.by_type[type_]
+        for queue, position in positions:
+            for version in routes.get(queue, ()):
+                if version.position == position:
+                    version.sessions -= 1
+                    routes[queue] = [item for item in routes[queue] if item.sessions] or [version]
+        ctx.hooks.save(ctx.txn, type_)
+    _delete_obsolete(ctx, [type_ for type_, _positions in watched], ctx.sessions.values())
+
+
+def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable[Session]) -> None:
+    """Delete the undeclared routes of these types that one of ``sessions`` serves with code that has no such hook."""
+    by_type = ctx.hooks.by_type
+    undeclared = {
+        type_: queues
+        for type_ in types
+        if type_ in by_type and (queues := {queue for queue, items in by_type[type_].items() if not items[-1].sessions})
+    }
+    if not undeclared:
+        return
+    changed: set[str] = set()
+    for session in sessions:
+        if Feature.NO_HOOKS in session.features or ctx.txn.get(Table.KEYS, keys.hooks_declared_by(session.id)):
+            for type_ in undeclared.keys() & session.types:
+                for queue in undeclared[type_].intersection(session.queues):
+                    by_type[type_].pop(queue, None)
+                    changed.add(type_)
+    for type_ in sorted(changed):
+        ctx.hooks.save(ctx.txn, type_)

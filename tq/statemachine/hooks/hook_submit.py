@@ -1,0 +1,29 @@
+"""Submits a completion hook when its HOOK timer fires (see ``trigger.py``)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq import limits
+from tq.model.hooks import build_hook
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.hooks import trigger
+from tq.statemachine.tasks.submit import submit_hook
+from tq.statemachine.tasks.transitions import release_input
+from tq.store import keys
+from tq.store.tables import Table
+
+BACKOFF_MS: Final = 10 * limits.SECOND_MS
+
+
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Submit the hook ``id``. If that is impossible now, schedule it again under a new ID."""
+    row = ctx.txn.get(Table.KEYS, keys.pending_hook(id))
+    assert row is not None, f"hook {id.hex()} has a timer but is missing from the store"
+    ctx.txn.delete(Table.KEYS, keys.pending_hook(id))
+    watched_id, template = row[: limits.ID_BYTES], row[limits.ID_BYTES :]
+    if submit_hook(ctx, build_hook(template, id, watched_id)):
+        ctx.txn.put(Table.KEYS, keys.watched_by(id), watched_id)
+    else:
+        trigger.schedule(ctx, watched_id, template, BACKOFF_MS)
+        release_input(ctx, watched_id, id)

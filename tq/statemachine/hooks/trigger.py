@@ -1,0 +1,59 @@
+"""Records that a finished task needs its completion hook. ``hook_submit.py`` submits the hook in a later entry.
+
+The entry that finishes a watched task chooses the hook's ID, stores its template and sets a HOOK timer. It also makes
+that ID a consumer of the task's result (``workflows/inputs.py``), which retains the task until the hook has completed
+or is purged. A later change of the declarations therefore cannot lose the hook.
+
+| Key in KEYS   | Value                                            |
+|---------------|--------------------------------------------------|
+| "ap", hook ID | watched ID and template, until the timer fires   |
+| "aw", hook ID | watched ID, for as long as the hook task exists  |
+
+Rejected alternatives:
+
+- The queue of workflow work, which submits compensations. A million hooks would delay all groups and compensations.
+- A dependency on the watched task. It would retain that task for the hook's whole retention period, and send the result
+  to the worker twice.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from tq.model.enums import NO_FAILURE, STATE_NAMES
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import Timer
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.store import keys
+from tq.store.tables import Table
+
+_UUID_VERSION: Final = 0x70
+_UUID_VARIANT: Final = 0x80
+
+
+def find_template(ctx: ApplyContext, task: Task) -> bytes | None:
+    """Return the encoded hook that a task triggers by having just finished, or None. Hooks trigger no hooks."""
+    template = ctx.hooks.find_template(
+        ctx.types.names[task.type], ctx.queues.names[task.queue], STATE_NAMES[task.state]
+    )
+    if template is None or task.reason in NO_FAILURE:
+        return None
+    is_hook = task.flags & t.HAS_PARENTS and ctx.txn.get(Table.KEYS, keys.watched_by(task.id))
+    return None if is_hook else template
+
+
+def schedule(ctx: ApplyContext, watched_id: bytes, template: bytes, wait_ms: int) -> None:
+    """Have a hook submitted after ``wait_ms``. The caller must have paused the watched task's retention."""
+    id = _new_id(ctx, watched_id)
+    ctx.txn.put(Table.KEYS, keys.pending_hook(id), watched_id + template)
+    ctx.txn.put(Table.KEYS, keys.input_consumer(watched_id, id), b"")
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.HOOK, ctx.time_ms + wait_ms, id), b"")
+
+
+def _new_id(ctx: ApplyContext, watched_id: bytes) -> bytes:
+    """Return a UUIDv7 that is the same on all nodes."""
+    bits = blake2b(watched_id + keys.POSITION.pack(*ctx.next_position()), digest_size=10).digest()
+    marked = bytes((_UUID_VERSION | bits[0] & 0x0F, bits[1], _UUID_VARIANT | bits[2] & 0x3F))
+    return ctx.time_ms.to_bytes(6) + marked + bits[3:]
