@@ -26,6 +26,7 @@ nav:
       - docs/scheduling.md
       - docs/workflows.md
       - docs/durable-execution.md
+      - docs/rate-limited-apis.md
       - docs/workers.md
       - docs/testing.md
       - docs/celery.md
@@ -33,6 +34,7 @@ nav:
       - Example projects:
           - docs/examples/shop/README.md
           - docs/examples/durable_tasks/README.md
+          - docs/examples/documents/README.md
   - Operations:
       - docs/deployment.md
       - docs/upgrading.md

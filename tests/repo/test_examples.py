@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "testing.md"
 SHOP = ROOT / "docs" / "examples" / "shop"
 DURABLE_TASKS = ROOT / "docs" / "examples" / "durable_tasks"
+DOCUMENTS = ROOT / "docs" / "examples" / "documents"
 
 
 def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -31,6 +32,19 @@ def test_shop_example_passes() -> None:
 def test_durable_execution_example_passes() -> None:
     done = run_pytest(DURABLE_TASKS)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_rate_limit_example_passes() -> None:
+    done = run_pytest(DOCUMENTS)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
+    page = (ROOT / "docs" / "rate-limited-apis.md").read_text(encoding="utf-8")
+    source = "".join(path.read_text(encoding="utf-8") for path in DOCUMENTS.rglob("*.py"))
+    blocks = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert blocks
+    assert [block for block in blocks if block not in source] == []
 
 
 def test_testing_guide_examples_pass(tmp_path: Path) -> None:

@@ -1,0 +1,1 @@
+"""A document service that calls a rate-limited language model."""

@@ -1,0 +1,64 @@
+"""Tests for the limits. They use virtual time, so minutes and days pass immediately."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from documents import tasks
+from documents.provider import Provider
+from documents.tasks import submit
+
+from tq.testing import MemoryBroker, memory_broker
+
+LONG = "word " * 6_000  # 10,200 tokens, which the app estimates as 7,700
+
+
+@pytest.fixture
+def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryBroker]:
+    with memory_broker() as broker:
+        monkeypatch.setattr(tasks, "llm", Provider(clock=lambda: broker.now.timestamp()))
+        broker.run(tasks.app)
+        broker.run_until_idle()  # The worker starts and declares the limits.
+        yield broker
+
+
+def test_backlog_stays_within_the_providers_limits(broker: MemoryBroker) -> None:
+    for _ in range(22):
+        submit("acme", LONG, is_paid=True)
+    broker.advance(59)
+    assert 17 <= len(tasks.llm.prompts) <= 19  # The provider allows 19 of them per minute.
+    broker.run_until_done()
+    assert (len(tasks.llm.prompts), tasks.llm.rejected) == (22, 0)
+
+
+def test_429_pauses_all_calls(broker: MemoryBroker) -> None:
+    tasks.llm.unavailable_until = broker.now.timestamp() + 30
+    first = submit("acme", "Hello", is_paid=True)
+    broker.run_until_idle()
+    handles = [first, *(submit("globex", "Hello", is_paid=True) for _ in range(3))]
+    broker.run_until_done()
+    assert tasks.llm.rejected == 1
+    assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 4
+
+
+def test_paid_document_overtakes_free_ones_and_free_tenants_take_turns(broker: MemoryBroker) -> None:
+    for _ in range(6):
+        submit("hobby", f"hobby {LONG}", is_paid=False)
+    broker.run_until_idle()
+    submit("student", f"student {LONG}", is_paid=False)
+    submit("acme", f"acme {LONG}", is_paid=True)
+    broker.run_until_done()
+    order = [prompt.split()[0] for prompt in tasks.llm.prompts]
+    assert order[:2] == ["hobby", "acme"]
+    assert "student" in order[2:5]
+
+
+def test_quota_delays_only_its_tenant_until_the_next_day(broker: MemoryBroker) -> None:
+    broker.client.set_limit("tenant.daily", key="hobby", quota="2/d")
+    handles = [submit(tenant, "Hello", is_paid=False) for tenant in ("hobby", "hobby", "hobby", "student")]
+    broker.advance(23 * 3600)
+    assert [handle.status().state for handle in handles] == ["completed", "completed", "pending", "completed"]
+    assert (tasks.has_quota("hobby"), tasks.has_quota("student")) == (False, True)
+    broker.advance(3700)
+    assert handles[2].status().state == "completed"
