@@ -13,7 +13,7 @@ from typing import Any
 import griffe
 
 INTERNAL_MEMBERS = {
-    "App": "acall access ask begin_anew cron_plans decode has_client_override has_stand_in pins stream_publisher teller",
+    "App": "acall access ask begin_anew cron_plans decode has_client_override has_stand_in pins reset_after_fork stream_publisher teller",
     "AsyncClient": "change_notes hear notes peek_signal tell pins tls_settings",
     "AttemptState": "cancel has_submitted side_state use_cancel_event",
     "BoundTask": "call check decode",
@@ -39,7 +39,8 @@ INTERNAL_MEMBERS = {
     "Promise": "encoded question",
     "Signal": "check_raw contend",
     "Submitted": "of",
-    "Task": "stands_as",
+    "StreamPage": "ear",
+    "Task": "import_name stands_as",
     "TaskEvent": "of",
     "TaskHandle": "aresult_here definition name_and_result_hint result_from result_here submitted_as",
     "TracingClient": "after_submit around before_submit",

@@ -19,6 +19,14 @@ def warns_in_favor_of(new):
     assert {warning.filename for warning in caught} == {__file__}
 
 
+@pytest.mark.parametrize("create", [tq.Client, lambda *args, **kwargs: tq.App(*args, **kwargs).client])
+def test_old_name_of_unreachable_timeout(create):
+    with warns_in_favor_of("unreachable_timeout"):
+        client = create("127.0.0.1:1", reach=0, timeout=3_600)
+    with client, pytest.raises(tq.BrokerUnavailable):
+        client.queues()
+
+
 def test_old_publish_and_subscribe_methods():
     subscriber, topics, message = uuid.uuid4(), [("news", None)], ("news", "key", b"hello")
     with memory_broker() as broker:

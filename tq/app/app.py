@@ -10,7 +10,7 @@ from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from tq._compat import renamed_attribute, warn_renamed
+from tq._compat import renamed_attribute, renamed_parameters, warn_renamed
 from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
 from tq.app.call_limits import CallLimits
 from tq.app.crons import CronOptions, CronRegistry
@@ -95,8 +95,8 @@ class App(CopiedByReference):
         worker_middleware: ``Middleware`` instances that wrap each attempt in a worker, outermost first.
         resources: Factory functions for dependency injection, by resource name. See ``App.resource``.
         timeout: The maximum duration of a request to the broker, in seconds. Defaults to 30.
-        reach: The number of seconds after which a request fails if no broker is reachable. By default, the request
-            keeps trying until its timeout.
+        unreachable_timeout: The number of seconds after which a request fails if no broker is reachable. By default,
+            the request keeps trying until its timeout.
 
     Raises:
         InvalidRequest: ``brokers`` is neither a string nor a list of strings.
@@ -116,6 +116,7 @@ class App(CopiedByReference):
         ```
     """
 
+    @renamed_parameters(reach="unreachable_timeout")
     def __init__(
         self,
         brokers: str | Iterable[str] | None = None,
@@ -129,7 +130,7 @@ class App(CopiedByReference):
         worker_middleware: Sequence[Any] = (),
         resources: Mapping[str, Callable[..., Any]] | None = None,
         timeout: float = TIMEOUT_DEFAULT,
-        reach: float | None = None,
+        unreachable_timeout: float | None = None,
     ) -> None:
         self.codec = codec or JsonCodec()
         self.worker_middleware = list(worker_middleware)
@@ -144,8 +145,11 @@ class App(CopiedByReference):
         """The authentication and TLS arguments for the app's clients. A worker adds its own settings."""
         self.pins: Pins = {}
         """Shared state that keeps the app's clients and its worker connected to the same cluster."""
-        # ``reach`` is the number of seconds that a call waits while no broker can be reached.
-        self._client_options: dict[str, Any] = {"timeout": timeout, "reach": reach, "pins": self.pins}
+        self._client_options: dict[str, Any] = {
+            "timeout": timeout,
+            "unreachable_timeout": unreachable_timeout,
+            "pins": self.pins,
+        }
         if middleware:
             self._client_options["middleware"] = tuple(middleware)
         self._tasks: dict[str, Task[..., Any] | AsyncTask[..., Any]] = {}
@@ -160,7 +164,7 @@ class App(CopiedByReference):
         self._open_blocks = 0  # The number of open `with app:` blocks across all threads.
         self._client_overrides: list[Any] = []  # The clients installed with `use`. The last one is in effect.
         # The name of the module-level variable that holds this app. It is looked up when the app is first pickled.
-        self.stands_as = ""
+        self.import_name = ""
         self._async_clients = AsyncClients()
         self.stream_publisher = PartPublisher(self)
         # A forked child process must not use this process's lock or clients, so the app is reset there.
@@ -173,11 +177,11 @@ class App(CopiedByReference):
         return f"<App {self._brokers or brokers_default()} with {len(self._tasks)} tasks>"
 
     def __reduce__(self) -> str:
-        """Pickle the app as a reference to its module-level name, which is cached in ``stands_as``."""
+        """Pickle the app as a reference to its module-level name, which is cached in ``import_name``."""
         # When ``__reduce__`` returns a string, pickle looks that name up in the object's ``__module__``. The values
         # from the previous call are tried first.
-        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
-        return self.stands_as
+        self.__module__, self.import_name = find_import_path(self, (self.__module__, self.import_name))
+        return self.import_name
 
     @property
     def brokers(self) -> str | None:
@@ -696,6 +700,11 @@ class App(CopiedByReference):
             return self._client
 
     def begin_anew(self) -> None:
+        """Deprecated. Use ``reset_after_fork`` instead."""
+        warn_renamed("begin_anew", "reset_after_fork")
+        self.reset_after_fork()
+
+    def reset_after_fork(self) -> None:
         """Reset the app in a forked child, which must not use the parent's lock, event loops or clients."""
         self._lock = new_lock()
         self._async_clients = AsyncClients()

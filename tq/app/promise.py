@@ -84,7 +84,7 @@ class Promise(CopiedByReference, Generic[R]):
         # The broker stores a promise as a task that no worker runs. Create that task, and validate its options.
         self._task = _PromiseTask(app, definition, {**options, "headers": headers, "promise": True}, self)
         self._task.check()
-        self.stands_as = ""  # The promise's name in its module, cached when it is first pickled.
+        self.import_name = ""  # The promise's name in its module, cached when it is first pickled.
 
     def __repr__(self) -> str:
         return f"<Promise {self.name}>"
@@ -93,10 +93,10 @@ class Promise(CopiedByReference, Generic[R]):
         """Pickle the promise by reference, as pickle does for a function.
 
         The result is the name of the module-level variable that holds the promise. The search for that variable starts
-        with the previous result, which is cached in ``stands_as``.
+        with the previous result, which is cached in ``import_name``.
         """
-        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
-        return self.stands_as
+        self.__module__, self.import_name = find_import_path(self, (self.__module__, self.import_name))
+        return self.import_name
 
     def task(self, question: Any = None, /, *, key: str | None = None) -> Workflow[R]:
         """Prepare a request for the promise's value. Await it, or call its ``result()`` in a ``def`` function.

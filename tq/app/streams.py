@@ -48,10 +48,10 @@ class PartPublisher:
 
     def __init__(self, app: AppInterface) -> None:
         self._app = app
-        self.begin_anew()  # Create the buffer. A forked child calls this again.
+        self.reset_after_fork()  # Create the buffer. A forked child calls this again.
         register_for_fork(self)
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """Create an empty buffer, without a sending thread. A forked child calls this again, because it has no such
         thread.
         """

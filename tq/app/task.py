@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
+from tq._compat import renamed_attribute
 from tq.app import duplicates
 from tq.app.call_limits import CallLimits, to_uses
 from tq.app.definition import Definition, TaskCall
@@ -429,7 +430,8 @@ class _DeclaredTask(BoundTask[P, R]):
     """The base class of the objects that ``@app.task`` leaves in a module under the function's name."""
 
     __qualname__: str
-    stands_as = ""
+    import_name = ""
+    stands_as = renamed_attribute("stands_as", "import_name")
 
     def continue_as_new(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """End the current run of this task, and run it again with these arguments and an empty step history.
@@ -462,11 +464,13 @@ class _DeclaredTask(BoundTask[P, R]):
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its module-level name, like a function.
 
-        Pickle looks up the returned name in the module ``__module__``. The name is kept in the attribute ``stands_as``,
-        so that the next search starts with it.
+        Pickle looks up the returned name in the module ``__module__``. The name is kept in the attribute
+        ``import_name``, so that the next search starts with it.
         """
-        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as or self.__qualname__))
-        return self.stands_as
+        self.__module__, self.import_name = find_import_path(
+            self, (self.__module__, self.import_name or self.__qualname__)
+        )
+        return self.import_name
 
 
 class Task(_DeclaredTask[P, R]):

@@ -190,9 +190,12 @@ def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:
     """
     from tq.client.sync_client import Client
 
-    # `reach` limits how long the client tries to reach any broker.
     return Client(
-        brokers, timeout=timeout, reach=min(CONNECT_TIMEOUT_S, timeout), name=f"tq-cli/{os.getpid()}", **access
+        brokers,
+        timeout=timeout,
+        unreachable_timeout=min(CONNECT_TIMEOUT_S, timeout),
+        name=f"tq-cli/{os.getpid()}",
+        **access,
     )
 
 

@@ -15,6 +15,7 @@ from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, NoReturn, Self, SupportsIndex
 
 from tq import limits
+from tq._compat import renamed_parameters
 from tq.client.calls import Subscription
 from tq.client.clock import SteadyClock
 from tq.client.core import ClientCore
@@ -82,6 +83,7 @@ class Unpicklable:
 class ClientBase(Unpicklable):
     """The state and methods that both clients share. ``Client`` documents the constructor arguments."""
 
+    @renamed_parameters(reach="unreachable_timeout")
     def __init__(
         self,
         brokers: str | Iterable[str] | None = None,
@@ -91,7 +93,7 @@ class ClientBase(Unpicklable):
         ca_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
         timeout: float = TIMEOUT_DEFAULT,
-        reach: float | None = None,
+        unreachable_timeout: float | None = None,
         name: str | None = None,
         middleware: Iterable[ClientMiddleware] = (),
         clock: Clock | None = None,
@@ -108,8 +110,9 @@ class ClientBase(Unpicklable):
             api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
         )  # fmt: skip
         self._name = sanitize_text("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
-        # How long calls wait while no broker can be reached. With None, they wait for their whole timeout.
-        self._unreachable_timeout_ms = None if reach is None else to_ms("reach", reach)
+        self._unreachable_timeout_ms = (
+            None if unreachable_timeout is None else to_ms("unreachable_timeout", unreachable_timeout)
+        )
         self._core = self._new_core()
         chain = MiddlewareChain(middleware)
         self._chain = chain if chain.has_request_hooks else None  # The middleware that wraps each request.

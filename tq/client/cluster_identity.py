@@ -137,9 +137,11 @@ class _Probe(Client):
 
     def __init__(self, addresses: Sequence[Address], tls: ClientTls | None) -> None:
         self._tls = tls
-        # ``_create_driver`` applies the real TLS settings. With ``reach=0``, a call does not wait for an unreachable
-        # broker.
-        super().__init__([format_address(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
+        # ``_create_driver`` applies the real TLS settings. With ``unreachable_timeout=0``, a call does not wait for an
+        # unreachable broker.
+        super().__init__(
+            [format_address(address) for address in addresses], tls=False, unreachable_timeout=0, name="tq-outbox"
+        )
 
     def _create_driver(self) -> None:
         """Remove the API key from the connection options, and then let the client set up its I/O as usual.

@@ -15,7 +15,7 @@ from tq import portability
 class ForkAware(Protocol):
     """An object that must be reset in a forked child."""
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the object's locks and connections in a forked child, while the child has only one thread."""
         ...
 
@@ -24,14 +24,14 @@ _REGISTERED: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 
 
 def register_for_fork(instance: ForkAware) -> None:
-    """Call ``instance.begin_anew()`` in the child after every fork, for as long as the instance exists."""
+    """Call ``instance.reset_after_fork()`` in the child after every fork, for as long as the instance exists."""
     _REGISTERED.add(instance)
 
 
 def _reset_all() -> None:
     """Reset the locks and connections of every registered object. This runs in the child after each fork."""
     for instance in list(_REGISTERED):
-        instance.begin_anew()
+        instance.reset_after_fork()
 
 
 portability.call_in_forked_child(_reset_all)

@@ -44,7 +44,7 @@ class IdGenerator:
         # Reset the generator in a forked child, so that it does not repeat the parent's IDs.
         register_for_fork(self)
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the generator in a forked child process, so that parent and child do not generate the same IDs."""
         # An ID is a millisecond timestamp followed by a counter, and a new counter starts at a random value. That value
         # could be lower than the old counter, so move to the next millisecond to keep the IDs increasing.

@@ -97,8 +97,8 @@ class Client(ClientBase, OperationHost[Operations]):
             ``TQ_CA_FILE``, then the system's trusted certificates.
         insecure: Allow sending the API key to another machine without TLS.
         timeout: The default request timeout in seconds. Defaults to 30.
-        reach: Fail calls after this many seconds if no broker is reachable at all. By default, calls keep trying until
-            their timeout.
+        unreachable_timeout: Fail calls after this many seconds if no broker is reachable at all. By default, calls keep
+            trying until their timeout.
         name: The client name reported to the broker. Defaults to ``tq-python/PID``.
         middleware: ``ClientMiddleware`` instances, outermost first.
         pins: A dictionary in which clients record the cluster that they first connected to. A client does not switch to

@@ -193,7 +193,7 @@ class Celery(CeleryEmulation, CopiedByReference):
         self.main = main  # The app's name, which is kept only for compatibility with Celery.
         # How much tq's priority changes for each step of Celery's. It is negative if Celery's 0 runs first.
         self.priority_step = PRIORITY_STEP[priorities]
-        self.stands_as = ""  # The name of the module-level variable that holds this app, once pickling has found it.
+        self.import_name = ""  # The name of the module-level variable that holds this app, once pickling has found it.
         self.tq = _InnerApp(self, broker)  # The tq app that does the actual work.
         self.task_default_queue = task_default_queue
         self.tasks: dict[str, CeleryTask] = {}
@@ -202,10 +202,10 @@ class Celery(CeleryEmulation, CopiedByReference):
         """Pickle the app as a reference to the module-level variable that holds it.
 
         If this method returns a string, pickle stores it as the name of a global in ``self.__module__``. Finding the
-        variable searches all modules, so its name is cached in ``stands_as``.
+        variable searches all modules, so its name is cached in ``import_name``.
         """
-        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
-        return self.stands_as
+        self.__module__, self.import_name = find_import_path(self, (self.__module__, self.import_name))
+        return self.import_name
 
     # ---- the interface of a tq app -------------------------------------------------------------------
 
@@ -323,7 +323,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
             name=options.get("name") or qualified_name(function), give_up_on=_build_give_up_check(options), **settings
         )(self._bind_function())
         update_wrapper(self, function)
-        self.tq.stands_as = f"{self.__qualname__}.tq"  # The name under which pickle finds the tq task in its module.
+        self.tq.import_name = f"{self.__qualname__}.tq"  # The name under which pickle finds the tq task in its module.
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""

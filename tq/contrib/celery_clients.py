@@ -14,7 +14,7 @@ from tq.util.redact import mask_secrets
 
 CLIENT_OPTIONS: Final = ("api_key", "ca_file", "insecure", "timeout")
 """The keys of ``broker_transport_options`` and ``result_backend_transport_options`` that are passed to ``Client``."""
-FAIL_FAST_OPTIONS: Final = {"timeout": 10.0, "reach": 0}
+FAIL_FAST_OPTIONS: Final = {"timeout": 10.0, "unreachable_timeout": 0}
 """Client options for web requests, which must fail immediately if no broker is reachable."""
 
 _CLIENTS: Final[dict[tuple[Any, ...], Client]] = {}

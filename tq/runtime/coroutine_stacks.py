@@ -83,16 +83,16 @@ def _probe_joins() -> bool:
 
     results = []
 
-    async def look_at(parent: Any) -> None:
+    async def inspect_parent(parent: Any) -> None:
         results.append(_is_joining(_coroutine_frames(parent)))
 
     async def on_trio() -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(look_at, trio.lowlevel.current_task().coro)
+            nursery.start_soon(inspect_parent, trio.lowlevel.current_task().coro)
 
     async def on_asyncio() -> bool:
         async with asyncio.TaskGroup() as group:
-            group.create_task(look_at(asyncio.current_task().get_coro()))  # type: ignore[union-attr]
+            group.create_task(inspect_parent(asyncio.current_task().get_coro()))  # type: ignore[union-attr]
         return results == [True, True]
 
     trio.run(on_trio)

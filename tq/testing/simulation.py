@@ -152,7 +152,7 @@ class Simulation:
         """Return an additional ``Client`` with its own connection. It is closed when the simulation ends.
 
         Args:
-            **options: ``timeout``, ``reach`` and ``middleware``, as for ``Client``.
+            **options: ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
         """
         client = self._new_client(**options)
         self._stack.callback(client.close)
@@ -171,7 +171,7 @@ class Simulation:
         """Return an additional ``AsyncClient``, for use as ``async with broker.new_async_client() as client``.
 
         Args:
-            **options: ``timeout``, ``reach`` and ``middleware``, as for ``Client``.
+            **options: ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
         """
         client = self._new_client(**options)
         self._stack.callback(client.close)

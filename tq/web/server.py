@@ -106,8 +106,7 @@ def create_client_factory(settings: Settings) -> ClientFactory:
             ca_file=settings.ca_file,
             insecure=settings.insecure,
             pins=pins,
-            # ``reach`` is how long calls keep trying while no broker is reachable at all.
-            reach=CONNECT_TIMEOUT_S,
+            unreachable_timeout=CONNECT_TIMEOUT_S,
             timeout=REQUEST_TIMEOUT_S,
             # If the address is empty, nothing is appended.
             name=f"tq-web/{os.getpid()}{address and FORWARDED_FOR + address}",

@@ -160,7 +160,7 @@ class Reader:
         assert process.stop() == 0, process.tail()
 
     def is_serving(self) -> bool:
-        with Client(self.address, timeout=1, reach=0.2) as client:
+        with Client(self.address, timeout=1, unreachable_timeout=0.2) as client:
             try:
                 return bool(client.cluster_status()["nodes"][0]["serving"])
             except BrokerUnavailable:

@@ -112,7 +112,7 @@ def test_acknowledged_tasks_survive_kills(sandbox: Sandbox) -> None:
         enough = threading.Event()
 
         def submit(enough: threading.Event = enough) -> None:
-            with Client(broker.address, reach=0.1, timeout=0.5) as client:
+            with Client(broker.address, unreachable_timeout=0.1, timeout=0.5) as client:
                 for number in range(100_000):
                     try:
                         acknowledged.append(client.submit("t", b"%d" % number, queue="q").id)

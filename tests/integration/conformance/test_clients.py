@@ -827,7 +827,7 @@ def test_without_a_broker_calls_fail_in_time(kind: ClientKind) -> None:
 
         async with (
             kind.client(address, timeout=0.5) as client,
-            kind.client(address, reach=0.5) as reaching,
+            kind.client(address, unreachable_timeout=0.5) as reaching,
             anyio.create_task_group() as group,
         ):
             group.start_soon(fails, lambda: client.submit("t"))
@@ -886,11 +886,11 @@ def test_overload_is_raised_without_retry(kind: ClientKind, full_broker: Broker)
 def leader_of(nodes: list[Broker]) -> Broker:
     leaders: list[Broker] = []
 
-    def look() -> bool:
+    def find_leader() -> bool:
         leaders[:] = [node for node in nodes if node.alive and node.is_leader()]
         return len(leaders) == 1
 
-    eventually("one node leads", look, next(node for node in nodes if node.alive))
+    eventually("one node leads", find_leader, next(node for node in nodes if node.alive))
     return leaders[0]
 
 

@@ -26,7 +26,7 @@ def voters(group: SimGroup) -> tuple[str, ...]:
     return () if leader is None else group.node(leader).membership.voters
 
 
-def reach(group: SimGroup, *target: str, within_ms: int = 60_000) -> None:
+def change_members_to(group: SimGroup, *target: str, within_ms: int = 60_000) -> None:
     """Add and remove members like an operator, retrying until the group has the requested members."""
     for name in target:
         if name not in group.members:
@@ -42,7 +42,7 @@ def reach(group: SimGroup, *target: str, within_ms: int = 60_000) -> None:
 def test_one_becomes_three_five_and_three_again_under_load():
     group = started(segment_bytes=600)
     for number, size in enumerate((1, 3, 5, 3)):
-        reach(group, *(f"n{member}" for member in range(1, size + 1)))
+        change_members_to(group, *(f"n{member}" for member in range(1, size + 1)))
         for entry in range(20):
             group.commit(b"%d %d" % (number, entry))
     group.finish()
@@ -94,7 +94,7 @@ def test_all_machines_are_replaced():
     group = started(3)
     for old, new in (("n1", "n4"), ("n2", "n5"), ("n3", "n6")):
         group.commit(b"before " + new.encode())
-        reach(group, *sorted({*group.members, new} - {old}))
+        change_members_to(group, *sorted({*group.members, new} - {old}))
     group.commit(b"after")
     group.finish()
     assert sorted(group.members) == ["n4", "n5", "n6"]
@@ -151,7 +151,7 @@ def test_old_disks_do_not_count_after_ten_rebuilds():
             group.run_until(lambda: group.remove("n4"), 5_000, "removed")
             group.retire("n4")
     assert sum(old.node is not None for old in group.old) >= 8
-    reach(group, "n1", "n2", "n4")
+    change_members_to(group, "n1", "n2", "n4")
     group.kill("n2")
     group.commit(b"by n1 and the last n4")
     group.finish()

@@ -47,7 +47,7 @@ def compiled() -> bytes:
 # ---- expected fields ----
 
 
-def said(method: MethodDescriptor) -> ExpectedFields:
+def expected_fields(method: MethodDescriptor) -> ExpectedFields:
     """Yield the expected fields of every message in a method's request and response."""
     yield from taken(method)
     yield from answered(method)
@@ -161,7 +161,7 @@ def type_of(expected: Any) -> str:
 def completed(source: str, methods: Sequence[MethodDescriptor] = METHODS) -> str:
     """Return the text of ``tq.proto`` with the missing fields added."""
     expected_by_message = {
-        message.name: (message, expected) for method in methods for message, expected in said(method)
+        message.name: (message, expected) for method in methods for message, expected in expected_fields(method)
     }
     for name, (message, expected) in expected_by_message.items():
         missing = [field for field in expected if field not in message.fields_by_name]

@@ -160,7 +160,7 @@ class _Round:
     def run(self) -> History:
         workers = {process.name: process for process in self._workers()}
         clients = {process.name: process for process in self._clients()}
-        with Client(self._group.addresses, reach=2.0) as client:
+        with Client(self._group.addresses, unreachable_timeout=2.0) as client:
             self._begin(client, workers, clients)
             self._inject_faults(workers, clients)
             self._report.healed_seconds_max = max(self._report.healed_seconds_max, self._group.healed())

@@ -38,7 +38,7 @@ def test_brokers_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> N
             assert app.task(one).submit().outcome == "created"
         with App([fake.address]) as app:
             assert app.client.list().tasks
-    with App(reach=0.05, timeout=5) as app, pytest.raises(BrokerUnavailable):
+    with App(unreachable_timeout=0.05, timeout=5) as app, pytest.raises(BrokerUnavailable):
         app.task(one).submit()
 
 

@@ -184,7 +184,7 @@ def test_next_address_is_tried(run: Run) -> None:
             assert (await client.submit("echo")).outcome == "created"
         async with AsyncClient(["no-such-host.invalid", broker.address]) as client:
             assert (await client.submit("echo")).outcome == "created"
-        async with AsyncClient(dead, reach=0) as client:
+        async with AsyncClient(dead, unreachable_timeout=0) as client:
             with pytest.raises(BrokerUnavailable, match="refused"):
                 await client.submit("echo")
 
@@ -667,7 +667,7 @@ async def test_reconnect_backoff_grows(autojump_clock: trio.testing.MockClock) -
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, reply_created)
         broker.refusing_hosts = ["a"]
-        async with LoopClient(broker, "a", reach=60) as client:
+        async with LoopClient(broker, "a", unreachable_timeout=60) as client:
             with pytest.raises(BrokerUnavailable, match="cannot reach a"):
                 await client.submit("echo", request_timeout=100)
             assert 60 <= trio.current_time() < 60.01

@@ -19,7 +19,7 @@ class ForkObserver:
         self.times = 0
         register_for_fork(self)
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         self.times += 1
 
 
@@ -62,5 +62,5 @@ def test_child_generates_different_ids() -> None:
 def test_ids_keep_increasing_after_a_reset() -> None:
     ids = IdGenerator(VirtualClock(), SeededRandom(1))
     first = ids.take(1)[0]
-    ids.begin_anew()
+    ids.reset_after_fork()
     assert ids.take(1)[0] > first

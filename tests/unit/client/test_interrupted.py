@@ -140,7 +140,11 @@ def test_io_thread_that_dies_at_startup_is_replaced(monkeypatch: pytest.MonkeyPa
 def test_first_call_can_interrupt_another_thread_start() -> None:
     """A signal handler can do this."""
     starting = threading._active_limbo_lock  # type: ignore[attr-defined]
-    with Client("127.0.0.1:1", reach=0) as client, starting, pytest.raises(BrokerUnavailable, match="refused"):
+    with (
+        Client("127.0.0.1:1", unreachable_timeout=0) as client,
+        starting,
+        pytest.raises(BrokerUnavailable, match="refused"),
+    ):
         client.get(ID, timeout=5)
 
 

@@ -61,7 +61,7 @@ def _bottom(frame: FrameType) -> FrameType:
     "values",
     [
         {"brokers": 7379}, {"brokers": b"127.0.0.1:1"}, {"brokers": [("127.0.0.1", 1)]}, {"brokers": []},
-        {"timeout": "5"}, {"middleware": 5}, {"name": 5}, {"reach": "soon"},
+        {"timeout": "5"}, {"middleware": 5}, {"name": 5}, {"unreachable_timeout": "soon"},
     ],
 )  # fmt: skip
 def test_invalid_constructor_argument_is_rejected_by_name(values: dict[str, Any]) -> None:
@@ -297,7 +297,7 @@ def test_close_ends_calls_and_threads() -> None:
 
 def test_io_thread_never_misses_close() -> None:
     for _ in range(100):
-        client = Client("127.0.0.1:1", reach=0)
+        client = Client("127.0.0.1:1", unreachable_timeout=0)
         with pytest.raises(BrokerUnavailable):
             client.get(ID)
         client.close()  # This waits for the I/O thread.

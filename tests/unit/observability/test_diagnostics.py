@@ -108,7 +108,7 @@ CHARGES = FailureGroup(
 TYPO = attrs.evolve(MAIL, name="emial", pending={"normal": 2}, oldest_ready_at=0.5)
 
 
-def lately(**rates: tuple[float, float, float]) -> History:
+def recent_history(**rates: tuple[float, float, float]) -> History:
     return History(10.0, 0.0, (), (), (), (), (), (), rates)
 
 
@@ -129,7 +129,7 @@ def lately(**rates: tuple[float, float, float]) -> History:
 )  # fmt: skip
 def test_problems_are_ranked_by_affected_tasks(queues: Any, failures: Any, pay: Any, worst: list[str]) -> None:
     problems = list_problems(
-        HEALTHY_STATUS, queues, (WORKER,), failures, lately(**({} if pay is None else {"pay": pay}))
+        HEALTHY_STATUS, queues, (WORKER,), failures, recent_history(**({} if pay is None else {"pay": pay}))
     )
     assert [f"{problem.urgency} {problem.code} {problem.about}" for problem in problems] == worst
 

@@ -43,14 +43,14 @@ class Pair:
         self.client = ClientConnection()
         self.broker = BrokerConnection()
         if greeted:
-            assert self.ask(HELLO) == HELLO
-            assert self.tell(HELLO_REPLY) == HELLO_REPLY
+            assert self.send_to_broker(HELLO) == HELLO
+            assert self.send_to_client(HELLO_REPLY) == HELLO_REPLY
 
-    def ask(self, message: m.Message) -> Event:
+    def send_to_broker(self, message: m.Message) -> Event:
         self.broker.receive_data(self.client.send(message))
         return self.broker.next_event()
 
-    def tell(self, message: m.Message) -> Event:
+    def send_to_client(self, message: m.Message) -> Event:
         self.client.receive_data(self.broker.send(message))
         return self.client.next_event()
 
@@ -62,19 +62,19 @@ class Pair:
 def test_connection_lifecycle() -> None:
     pair = Pair(greeted=False)
     assert pair.states == (State.GREETING, State.GREETING)
-    assert pair.ask(HELLO) == HELLO
+    assert pair.send_to_broker(HELLO) == HELLO
     assert pair.states == (State.NEGOTIATING, State.NEGOTIATING)
-    assert pair.tell(HELLO_REPLY) == HELLO_REPLY
+    assert pair.send_to_client(HELLO_REPLY) == HELLO_REPLY
     assert pair.states == (State.OPEN, State.OPEN)
     for rid in (5, 6):
-        pair.ask(m.Ping(rid))
+        pair.send_to_broker(m.Ping(rid))
     assert (pair.client.in_flight, pair.broker.in_flight) == (2, 2)
-    assert pair.tell(m.PingReply(6, 1)) == m.PingReply(6, 1)  # any order
+    assert pair.send_to_client(m.PingReply(6, 1)) == m.PingReply(6, 1)  # any order
     push = m.Event(3, [])
-    assert pair.tell(push) == push
-    assert pair.tell(GOAWAY) == GOAWAY
+    assert pair.send_to_client(push) == push
+    assert pair.send_to_client(GOAWAY) == GOAWAY
     assert pair.states == (State.LEAVING, State.LEAVING)
-    assert pair.tell(m.PingReply(5, 1)) == m.PingReply(5, 1)
+    assert pair.send_to_client(m.PingReply(5, 1)) == m.PingReply(5, 1)
     assert (pair.client.in_flight, pair.broker.in_flight) == (0, 0)
     for end in (pair.client, pair.broker):
         end.receive_data(b"")
@@ -129,7 +129,7 @@ def test_hello_comes_first_and_once() -> None:
 
 def test_no_request_is_allowed_before_hello_reply() -> None:
     pair = Pair(greeted=False)
-    pair.ask(HELLO)
+    pair.send_to_broker(HELLO)
     pair.broker.receive_data(encode(m.Ping(1)))
     with pytest.raises(ProtocolError):
         pair.broker.next_event()
@@ -138,12 +138,12 @@ def test_no_request_is_allowed_before_hello_reply() -> None:
 @pytest.mark.parametrize(("minimum", "maximum"), [(2, 3), (0, 0), (3, 1)])
 def test_no_common_version(minimum: int, maximum: int) -> None:
     pair = Pair(greeted=False)
-    refused = pair.ask(m.Hello(9, minimum, maximum, "future"))
+    refused = pair.send_to_broker(m.Hello(9, minimum, maximum, "future"))
     assert isinstance(refused, RejectedRequest)
     assert refused.rid == 9
     assert isinstance(refused.error, Unsupported)
     assert refused.error.detail["version_max"] == m.PROTOCOL_VERSION
-    reply = pair.tell(error(9, refused.error))
+    reply = pair.send_to_client(error(9, refused.error))
     assert isinstance(reply, m.ErrorReply)
     assert isinstance(from_wire(reply.error), Unsupported)
     assert pair.states == (State.CLOSED, State.CLOSED)
@@ -152,22 +152,22 @@ def test_no_common_version(minimum: int, maximum: int) -> None:
 
 def test_invalid_hello_closes_after_error_reply() -> None:
     pair = Pair(greeted=False)
-    refused = pair.ask(m.Hello(9, 1, 1, "c" * 300))
+    refused = pair.send_to_broker(m.Hello(9, 1, 1, "c" * 300))
     assert isinstance(refused, RejectedRequest)
     assert isinstance(refused.error, InvalidRequest)
-    pair.tell(error(9, refused.error))
+    pair.send_to_client(error(9, refused.error))
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
 def test_authentication_is_left_to_caller() -> None:
     pair = Pair(greeted=False)
     hello = m.Hello(9, 1, 1, "c", [], ["key", "secret"])
-    assert pair.ask(hello) == hello
+    assert pair.send_to_broker(hello) == hello
 
 
 def test_broker_must_choose_offered_version() -> None:
     pair = Pair(greeted=False)
-    pair.ask(HELLO)
+    pair.send_to_broker(HELLO)
     pair.client.receive_data(encode(m.HelloReply(0, 2, [], {}, 1, ID, "n1", None, "tq", 1)))
     with pytest.raises(ProtocolError, match="version 2"):
         pair.client.next_event()
@@ -180,7 +180,7 @@ def test_frames_are_small_before_hello() -> None:
     with pytest.raises(ProtocolError, match="65,536"):
         broker.next_event()
     spec = bytes(limits.FRAME_HELLO_BYTES_MAX)
-    assert isinstance(Pair().ask(m.SubmitTask(1, [spec])), m.SubmitTask)
+    assert isinstance(Pair().send_to_broker(m.SubmitTask(1, [spec])), m.SubmitTask)
 
 
 # ---- requests in flight ----------------------------------------------------------------------------
@@ -202,24 +202,24 @@ def test_duplicate_request_id_is_rejected(unknown_request_type: int) -> None:
 def test_request_id_is_reusable_after_reply() -> None:
     pair = Pair()
     for _ in range(3):
-        assert pair.ask(m.Ping(1)) == m.Ping(1)
-        assert pair.tell(m.PingReply(1, 1)) == m.PingReply(1, 1)
+        assert pair.send_to_broker(m.Ping(1)) == m.Ping(1)
+        assert pair.send_to_client(m.PingReply(1, 1)) == m.PingReply(1, 1)
 
 
 def test_too_many_requests_are_rejected_without_closing() -> None:
     pair = Pair()
     maximum = limits.REQUESTS_IN_FLIGHT_MAX
     for rid in range(maximum):
-        assert pair.ask(m.Ping(rid)) == m.Ping(rid)
-    refused = pair.ask(m.Ping(maximum))
+        assert pair.send_to_broker(m.Ping(rid)) == m.Ping(rid)
+    refused = pair.send_to_broker(m.Ping(maximum))
     assert isinstance(refused, RejectedRequest)
     assert refused.rid == maximum
     assert refused.error.code == "BACKPRESSURE"
     assert refused.error.retryable
     assert refused.error.retry_after == limits.OVERLOAD_RETRY_AFTER_MS / 1000
-    assert isinstance(pair.tell(error(maximum, refused.error)), m.ErrorReply)
-    assert pair.tell(m.PingReply(0, 1)) == m.PingReply(0, 1)
-    assert pair.ask(m.Ping(maximum)) == m.Ping(maximum)
+    assert isinstance(pair.send_to_client(error(maximum, refused.error)), m.ErrorReply)
+    assert pair.send_to_client(m.PingReply(0, 1)) == m.PingReply(0, 1)
+    assert pair.send_to_broker(m.Ping(maximum)) == m.Ping(maximum)
     assert pair.broker.in_flight == maximum
 
 
@@ -231,7 +231,7 @@ def test_replies_match_their_requests() -> None:
         encode(m.HelloReply(1, 1, [], {}, 1, ID, "n1", None, "tq", 1)),
     ):
         pair = Pair()
-        pair.ask(m.Ping(1))
+        pair.send_to_broker(m.Ping(1))
         pair.client.receive_data(data)
         with pytest.raises(ProtocolError):
             pair.client.next_event()
@@ -242,11 +242,11 @@ def test_replies_match_their_requests() -> None:
 def test_outgoing_replies_must_match_requests() -> None:
     for reply in (m.PingReply(2, 1), m.StatsReply(1, 1, {}), error(2, Unsupported("no"))):
         pair = Pair()
-        pair.ask(m.Ping(1))
+        pair.send_to_broker(m.Ping(1))
         with pytest.raises(AssertionError):
             pair.broker.send(reply)
     pair = Pair()
-    pair.ask(m.Ping(1))
+    pair.send_to_broker(m.Ping(1))
     pair.broker.send(m.PingReply(1, 1))
     with pytest.raises(AssertionError):
         pair.broker.send(m.PingReply(1, 1))
@@ -254,10 +254,10 @@ def test_outgoing_replies_must_match_requests() -> None:
 
 def test_oversized_reply_leaves_request_in_flight() -> None:
     pair = Pair()
-    pair.ask(m.GetTask(1, ID))
+    pair.send_to_broker(m.GetTask(1, ID))
     with pytest.raises(TqError, match="the limit is"):
         pair.broker.send(m.GetReply(1, 1, {"payload": bytes(limits.FRAME_BYTES_MAX)}))
-    assert isinstance(pair.tell(error(1, BrokerUnavailable("too large"))), m.ErrorReply)
+    assert isinstance(pair.send_to_client(error(1, BrokerUnavailable("too large"))), m.ErrorReply)
 
 
 # ---- rejections and fatal errors -------------------------------------------------------------------
@@ -265,7 +265,7 @@ def test_oversized_reply_leaves_request_in_flight() -> None:
 
 def test_bad_request_does_not_affect_others(unknown_request_type: int) -> None:
     pair = Pair()
-    pair.ask(m.Ping(1))
+    pair.send_to_broker(m.Ping(1))
     for raw, kind in (
         (encode_frame(m.GetTask.TYPE, cbor.dumps([2, b"short"])), InvalidRequest),
         (encode_frame(unknown_request_type, cbor.dumps([2, "?"])), Unsupported),
@@ -280,7 +280,7 @@ def test_bad_request_does_not_affect_others(unknown_request_type: int) -> None:
         assert pair.broker.in_flight == 2
         assert pair.broker.send(error(2, refused.error))
         assert pair.broker.in_flight == 1
-    assert pair.tell(m.PingReply(1, 1)) == m.PingReply(1, 1)
+    assert pair.send_to_client(m.PingReply(1, 1)) == m.PingReply(1, 1)
 
 
 def test_unknown_request_without_an_id_closes(unknown_request_type: int) -> None:
@@ -289,13 +289,13 @@ def test_unknown_request_without_an_id_closes(unknown_request_type: int) -> None
     refused = pair.broker.next_event()
     assert isinstance(refused, RejectedRequest)
     assert refused.rid is None
-    assert pair.tell(error(None, refused.error)) == error(None, refused.error)
+    assert pair.send_to_client(error(None, refused.error)) == error(None, refused.error)
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
 def test_only_error_reply_is_sent_after_protocol_error() -> None:
     pair = Pair()
-    pair.ask(m.Ping(1))
+    pair.send_to_broker(m.Ping(1))
     pair.broker.receive_data(b"\xff" * 8 + encode(m.Ping(2)))
     with pytest.raises(ProtocolError):
         pair.broker.next_event()
@@ -309,27 +309,27 @@ def test_only_error_reply_is_sent_after_protocol_error() -> None:
 def test_a_broker_may_close_before_hello() -> None:
     pair = Pair(greeted=False)
     pair.client.send(HELLO)
-    assert pair.tell(FATAL) == FATAL
+    assert pair.send_to_client(FATAL) == FATAL
     assert pair.states == (State.CLOSED, State.CLOSED)
     pair = Pair(greeted=False)
     pair.client.send(HELLO)
-    assert pair.tell(GOAWAY) == GOAWAY
+    assert pair.send_to_client(GOAWAY) == GOAWAY
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
 def test_behavior_after_goaway() -> None:
     pair = Pair()
     late = pair.client.send(m.Ping(1))  # sent before the GOAWAY arrived
-    pair.tell(GOAWAY)
+    pair.send_to_client(GOAWAY)
     pair.broker.receive_data(late)
     refused = pair.broker.next_event()
     assert isinstance(refused, RejectedRequest)
     assert refused.rid == 1
     assert refused.error.retryable
-    assert isinstance(pair.tell(error(1, refused.error)), m.ErrorReply)
+    assert isinstance(pair.send_to_client(error(1, refused.error)), m.ErrorReply)
     with pytest.raises(AssertionError):
         pair.client.send(m.Ping(2))
-    assert pair.tell(GOAWAY) == GOAWAY
+    assert pair.send_to_client(GOAWAY) == GOAWAY
 
 
 def test_each_side_sends_only_its_own_messages() -> None:

@@ -191,7 +191,7 @@ def test_handler_can_be_cancelled_while_submitting() -> None:
 
 
 def test_app_gets_its_own_client_back_afterwards() -> None:
-    own_app = App("127.0.0.1:1", reach=0.01, timeout=0.02)
+    own_app = App("127.0.0.1:1", unreachable_timeout=0.01, timeout=0.02)
     with memory_broker() as broker:
         broker.use(own_app)
         assert own_app.client is broker.client

@@ -135,7 +135,7 @@ class SyncDriver(Runner):
         """
         return not self._thread_token
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the driver in a forked child process, which does not inherit the I/O thread.
 
         A driver that the parent never used stays usable. Any other driver is marked as forked and rejects all calls,

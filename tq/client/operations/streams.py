@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 import attrs
 
+from tq._compat import renamed_attribute, renamed_parameters
 from tq.client.effects import Operation, SendRequest, expect_reply
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import TaskInfo
@@ -88,14 +89,19 @@ class StreamPage:
     Attributes:
         parts: The new parts. The list can be empty.
         end: The task's final state, or None if more parts may follow.
-        ear: The internal subscription state, which the next call uses to continue.
+        listener: The internal subscription state, which the next call uses to continue.
         entries: The new parts together with the restart and gap markers, in order.
     """
 
     parts: list[Part]
     end: str | None
-    ear: StreamListener = attrs.field(repr=False)
+    listener: StreamListener = attrs.field(repr=False)
     entries: list[Part] = attrs.field(default=attrs.Factory(lambda page: page.parts, takes_self=True), repr=False)
+
+    ear = renamed_attribute("ear", "listener")
+
+
+StreamPage.__init__ = renamed_parameters(ear="listener")(StreamPage.__init__)  # type: ignore[method-assign]
 
 
 def encode_part(part: Part) -> bytes:
@@ -179,7 +185,7 @@ def next_page(
     """
     raw_id, final_state, wait = to_bytes("id", id), None, 0.0
     if isinstance(after, StreamPage):
-        listener, wait = after.ear, POLL_WAIT_S  # `ear` is the listener's state after the previous page.
+        listener, wait = after.listener, POLL_WAIT_S
     elif after is None or isinstance(after, int):
         offset = None if after is None else check_offset(after)
         # Read the task's queue and state, without its payload or result. This also checks that the caller may see it.

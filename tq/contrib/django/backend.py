@@ -20,7 +20,9 @@ from tq.contrib.django.task_encoding import JSON, build_headers, to_json, transl
 from tq.contrib.django.transaction_hooks import submit_after_commit
 from tq.errors import InvalidRequest, NotFound, TqError
 
-APP_OPTIONS: Final = frozenset({"brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "reach"})
+APP_OPTIONS: Final = frozenset(
+    {"brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "unreachable_timeout", "reach"}
+)
 BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "task"}
 
 _APPS: Final[dict[str, tuple[Any, DjangoApp]]] = {}
@@ -38,7 +40,8 @@ class TqBackend(Base):  # type: ignore[misc]
 
     ``TASKS[alias]["OPTIONS"]`` accepts these keys:
 
-    - ``brokers``, ``api_key``, ``tls``, ``ca_file``, ``insecure``, ``timeout`` and ``reach`` are passed to ``tq.App``.
+    - ``brokers``, ``api_key``, ``tls``, ``ca_file``, ``insecure``, ``timeout`` and ``unreachable_timeout`` are passed
+      to ``tq.App``.
     - ``enqueue_on_commit`` delays a task enqueued inside a transaction until the commit. Defaults to False.
     - ``task`` is a dictionary of default tq options. ``tq.contrib.django.options`` overrides them for one task.
 

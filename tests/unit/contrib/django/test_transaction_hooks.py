@@ -123,7 +123,7 @@ def test_old_connections_are_closed_between_async_attempts(broker: MemoryBroker)
 
 
 def test_failed_submission_does_not_skip_other_commit_hooks(caplog: pytest.LogCaptureFixture) -> None:
-    away = App("127.0.0.1:1", reach=0.01, timeout=0.02)
+    away = App("127.0.0.1:1", unreachable_timeout=0.01, timeout=0.02)
     task = away.task(name="t")(len)
     done: list[str] = []
 

@@ -241,7 +241,7 @@ def test_relay_thread_retries_until_stopped(url: str, connection: sqlite3.Connec
     with outbox(connection):
         double.submit(1)
     connection.commit()
-    with Client("127.0.0.1:1", reach=0) as client, Relay(url, client, every=0.01) as relay:
+    with Client("127.0.0.1:1", unreachable_timeout=0) as client, Relay(url, client, every=0.01) as relay:
         relay.wake()
     assert rows(connection) == 1
 

@@ -44,7 +44,7 @@ class Group:
     def copy(self, id: str) -> SimDisk:
         return copy.deepcopy(self.disks[id])
 
-    def n3_says(self) -> Rejection | None:
+    def rejection_by_n3(self) -> Rejection | None:
         """Return the result of n3's check of n2."""
         return self.nodes["n3"].validate_peer(self.nodes["n2"].build_ident())
 
@@ -58,9 +58,9 @@ def test_current_directory_is_accepted(group: Group) -> None:
     for times in (1, 2, TOKENS_MAX - 1, TOKENS_MAX, 3 * TOKENS_MAX):
         for _ in range(times):
             group.restart("n2")
-        assert group.n3_says() is None
+        assert group.rejection_by_n3() is None
         group.restart("n3")
-        assert group.n3_says() is None
+        assert group.rejection_by_n3() is None
 
 
 @pytest.mark.parametrize("starts", [1, 2, 5])
@@ -68,26 +68,26 @@ def test_outdated_copy_is_rejected_on_every_start(group: Group, starts: int) -> 
     older = group.copy("n2")
     for _ in range(starts):
         group.restart("n2")
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
     latest, group.disks["n2"] = group.disks["n2"], older
     for _ in range(3 * TOKENS_MAX):
         group.restart("n2")
-        assert group.n3_says() == OLDER_COPY
+        assert group.rejection_by_n3() == OLDER_COPY
     group.restart("n3")
-    assert group.n3_says() == OLDER_COPY
+    assert group.rejection_by_n3() == OLDER_COPY
 
     group.disks["n2"] = latest  # Restore the up-to-date disk.
     group.restart("n2")
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
 
 
 def test_copy_of_running_broker_is_detected(group: Group) -> None:
     older = group.copy("n2")
     group.nodes["n2"].generate_token()
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
     group.disks["n2"] = older
     group.restart("n2")
-    assert group.n3_says() == OLDER_COPY
+    assert group.rejection_by_n3() == OLDER_COPY
 
 
 def test_renewed_tokens_are_checked_immediately_and_stored_on_request():
@@ -115,19 +115,19 @@ def test_late_tokens_from_earlier_run_are_ignored(group: Group) -> None:
     for _ in range(3):
         group.restart("n2")
         late.append(group.nodes["n2"].build_ident())
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
     for ident in late[:-1]:
         for _ in range(2):
             assert group.nodes["n3"].validate_peer(ident) == OLDER_COPY
-        assert group.n3_says() is None
+        assert group.rejection_by_n3() is None
     group.restart("n2")
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
 
 
 def test_node_without_tokens_is_not_checked(group: Group) -> None:
     """The first release sends no rollback tokens."""
     ident = attrs.evolve(group.nodes["n2"].build_ident(), rollback_tokens=None)
-    assert group.n3_says() is None
+    assert group.rejection_by_n3() is None
     assert group.nodes["n3"].validate_peer(ident) is None
 
 

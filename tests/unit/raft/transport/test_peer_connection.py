@@ -29,10 +29,10 @@ def anyone(_ident: Ident) -> Rejection | None:
 class Pair:
     """A dialer and an acceptor between which the test moves bytes manually."""
 
-    def __init__(self, n1: Ident = N1, n2: Ident = N2, judge=anyone, secret: bytes = b"s" * 32) -> None:
+    def __init__(self, n1: Ident = N1, n2: Ident = N2, validate_peer=anyone, secret: bytes = b"s" * 32) -> None:
         self.clock = VirtualClock()
         self.initiator = PeerConnection(Side.INITIATOR, n1, b"s" * 32, anyone, self.clock, SeededRandom(1))
-        self.acceptor = PeerConnection(Side.ACCEPTOR, n2, secret, judge, self.clock, SeededRandom(2))
+        self.acceptor = PeerConnection(Side.ACCEPTOR, n2, secret, validate_peer, self.clock, SeededRandom(2))
 
     def move(self) -> list[tuple[int, bytes]]:
         messages = []
@@ -96,7 +96,7 @@ def test_unexpected_node_is_rejected(n1: Ident, n2: Ident, fragment: str) -> Non
 
 
 def test_rejection_reaches_peer() -> None:
-    pair = Pair(judge=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
+    pair = Pair(validate_peer=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
     with pytest.raises(ProtocolError, match="another cluster"):
         pair.move()
     pair.initiator.receive(pair.acceptor.build_bye("n1 belongs to another cluster"))
@@ -106,7 +106,7 @@ def test_rejection_reaches_peer() -> None:
 
 @pytest.mark.parametrize("code", [REMOVED, OUTDATED, b""])
 def test_rejection_code_is_independent_of_text(code: bytes) -> None:
-    pair = Pair(judge=lambda _: Rejection("n1 was removed from the cluster", code))
+    pair = Pair(validate_peer=lambda _: Rejection("n1 was removed from the cluster", code))
     with pytest.raises(ProtocolError):
         pair.move()
     pair.initiator.receive(pair.acceptor.build_bye("other words"))
@@ -176,11 +176,11 @@ MARKS = RollbackTokens(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 def test_dialer_sends_tokens_before_messages() -> None:
     validated: list[RollbackTokens | None] = []
 
-    def judge(ident: Ident) -> Rejection | None:
+    def validate_peer(ident: Ident) -> Rejection | None:
         validated.append(ident.rollback_tokens)
         return None
 
-    pair = Pair(n1=attrs.evolve(N1, rollback_tokens=MARKS), judge=judge)
+    pair = Pair(n1=attrs.evolve(N1, rollback_tokens=MARKS), validate_peer=validate_peer)
     assert pair.move() == []
     assert validated == [None, MARKS]
     later = RollbackTokens(4, (b"d" * 8, *MARKS.recent))
@@ -193,7 +193,7 @@ def test_dialer_sends_tokens_before_messages() -> None:
 def test_outdated_peer_is_rejected_and_silenced() -> None:
     pair = Pair(
         n1=attrs.evolve(N1, rollback_tokens=MARKS),
-        judge=lambda ident: Rejection("an older copy") if ident.rollback_tokens else None,
+        validate_peer=lambda ident: Rejection("an older copy") if ident.rollback_tokens else None,
     )
     with pytest.raises(ProtocolError, match="an older copy"):
         pair.move()

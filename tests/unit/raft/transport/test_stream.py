@@ -36,11 +36,11 @@ async def joined(is_tls: bool) -> AsyncIterator[tuple[PeerStream, PeerStream]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ends: dict[str, PeerStream] = {}
 
-        async def dial() -> None:
+        async def connect_client() -> None:
             ends["near"] = await connect(listener.getsockname(), client_tls)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(dial)
+            nursery.start_soon(connect_client)
             await trio.lowlevel.wait_readable(listener)
             sock, _address = listener.accept()
             ends["far"] = await open_stream(sock, server_tls)

@@ -48,11 +48,11 @@ class Peer:
     """One node of a pair."""
 
     def __init__(
-        self, name: str, secret: bytes = SECRET, judge: Callable[[Ident], Rejection | None] = lambda _: None
+        self, name: str, secret: bytes = SECRET, validate_peer: Callable[[Ident], Rejection | None] = lambda _: None
     ) -> None:
         self.name = name
         self.secret = secret
-        self.judge = judge
+        self.validate_peer = validate_peer
         self.listener = listener()
         self.port = self.listener.getsockname()[1]
         self.messages: list[tuple[str, int, bytes]] = []
@@ -79,7 +79,7 @@ class Peer:
         transport = PeerTransport(
             get_ident=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
             peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
-            secret=self.secret, validate_peer=self.judge, on_message=message, on_change=change,
+            secret=self.secret, validate_peer=self.validate_peer, on_message=message, on_change=change,
             on_peer_exit=gone,
             clock=self.clock, random=RealRandom(),
         )  # fmt: skip
@@ -158,7 +158,7 @@ async def test_wrong_secret_cannot_connect(pair: tuple[Peer, Peer]) -> None:
 
 async def test_rejection_is_reported_to_dialer(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
-    two.judge = lambda ident: Rejection(f"{ident.node_id} has another data directory")
+    two.validate_peer = lambda ident: Rejection(f"{ident.node_id} has another data directory")
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
         with trio.fail_after(30):
             while to_two.statistics()["n2"]["reason"] != "the peer rejected this node: n1 has another data directory":
@@ -171,7 +171,7 @@ async def test_excluded_peer_is_disconnected(pair: tuple[Peer, Peer]) -> None:
         await one.until(lambda: reaches(to_two, "n2"))
         await two.until(lambda: reaches(to_one, "n1"))
         await one.until(lambda: len(to_two._inbound) == 1)
-        one.judge = lambda ident: Rejection("it was rebuilt")
+        one.validate_peer = lambda ident: Rejection("it was rebuilt")
         assert to_one.send("n1", CHANNEL_RAFT, b"under way")
         to_two.disconnect_rejected(lambda ident: ident.node_id == "n2")
         await one.until(lambda: ("n2", False) in one.changes)

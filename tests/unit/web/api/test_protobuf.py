@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from tests.tools.docs.protoset import METHODS, SOURCE, compiled, completed, said, taken, type_of
+from tests.tools.docs.protoset import METHODS, SOURCE, compiled, completed, expected_fields, taken, type_of
 from tq.errors import InvalidRequest
 from tq.limits import BATCH_TASKS_MAX
 from tq.web.api import protobuf
@@ -36,7 +36,7 @@ def test_each_operation_has_a_grpc_method() -> None:
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -> None:
-    for message, meant in said(method):
+    for message, meant in expected_fields(method):
         assert set(message.fields_by_name) == set(meant), f"{message.name}: run python -m tests.tools.docs.protoset"
     for message, kinds in taken(method):
         in_bytes = {name for name, kind in kinds.items() if Base64 in (type(kind), type(getattr(kind, "inner", None)))}

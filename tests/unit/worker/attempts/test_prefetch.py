@@ -41,20 +41,20 @@ class BusyRig(CoreRig):
             first, self.number = self.number + 1, self.number + claim.max_n
             grants = tuple(create_grant(number) for number in range(first, first + claim.max_n))
         self.reply_with_grants(claim, *grants)
-        self.hear(self.last_output)
+        self.deliver(self.last_output)
 
-    def hear(self, messages: list[m.Message]) -> None:
+    def deliver(self, messages: list[m.Message]) -> None:
         for message in messages:
             if isinstance(message, m.ClaimTask):
                 self.claims.append(message)
             elif isinstance(message, m.TaskResult):
                 self.reported += message.items
-                self.hear(self.acknowledge(message))
+                self.deliver(self.acknowledge(message))
 
     def end(self, ms: int = 1, attempt: RunningAttempt | None = None) -> None:
-        self.hear(self.advance(ms))
+        self.deliver(self.advance(ms))
         self.core.on_finished(self.started[-1] if attempt is None else attempt, DONE)
-        self.hear(self.step())
+        self.deliver(self.step())
 
     def work(self, tasks: int) -> None:
         """Finish this many tasks, one per millisecond."""
@@ -113,9 +113,9 @@ def test_tasks_behind_a_long_task_are_released() -> None:
     rig = busy()
     waiting = rig.at_hand
     rig.reported.clear()
-    rig.hear(rig.advance(HOLD_MS_MAX - 20))
+    rig.deliver(rig.advance(HOLD_MS_MAX - 20))
     assert rig.reported == []
-    rig.hear(rig.advance(20))
+    rig.deliver(rig.advance(20))
     assert [item[1:] for item in rig.reported] == [[fence, UNSTARTED, None] for fence in waiting]
     assert list(rig.core.attempts.leased) == list(rig.core.attempts.running)
     claims = len(rig.claims)
@@ -149,10 +149,10 @@ def test_drain_releases_prefetched_tasks() -> None:
     waiting = rig.at_hand
     rig.reported.clear()
     rig.core.drain()
-    rig.hear(rig.step())
+    rig.deliver(rig.step())
     assert [item[1:] for item in rig.reported] == [[fence, UNSTARTED, None] for fence in waiting]
     rig.core.on_finished(rig.started[-1], DONE)
-    rig.hear(rig.step())
+    rig.deliver(rig.step())
     assert rig.core.state is WorkerState.CLOSING
 
 
@@ -169,7 +169,7 @@ def test_prefetched_task_is_cancelled_immediately() -> None:
     rig.reported.clear()
     assert rig.core.session is not None
     rig.core.on_message(m.CancelRunning(rig.core.session, [[task_id(fence), fence, 10_000]]))
-    rig.hear(rig.step() + rig.advance(REPORT_LINGER_MS))
+    rig.deliver(rig.step() + rig.advance(REPORT_LINGER_MS))
     assert rig.reported == [[task_id(fence), fence, CANCELLED, None]]
     assert rig.stopped == []
     rig.work(50)
@@ -197,7 +197,7 @@ def test_older_leader_disables_prefetching() -> None:
     rig.end()
     claim = rig.claims[-1]
     assert claim.slots == 1
-    rig.hear(rig.reject(claim.rid, Unsupported("CLAIM_TASK has 7 fields: this broker knows 6 of them")))
+    rig.deliver(rig.reject(claim.rid, Unsupported("CLAIM_TASK has 7 fields: this broker knows 6 of them")))
     again = rig.claims[-1]
     assert (again.seq, again.max_n, again.slots, again.wait_ms) == (claim.seq, 1, None, limits.CLAIM_WAIT_MS_MAX)
 
@@ -220,13 +220,13 @@ def test_successor_started_by_an_executor_is_not_started_again() -> None:
 
 def test_outcomes_linger_only_while_tasks_are_prefetched() -> None:
     rig = busy()
-    rig.hear(rig.advance(REPORT_LINGER_MS))
+    rig.deliver(rig.advance(REPORT_LINGER_MS))
     rig.reported.clear()
     rig.end(0)
     rig.end(1)
     assert rig.reported == []
     assert rig.core.wake_ms() == rig.clock.monotonic_ms() + REPORT_LINGER_MS - 1
-    rig.hear(rig.advance(REPORT_LINGER_MS))
+    rig.deliver(rig.advance(REPORT_LINGER_MS))
     assert len(rig.reported) == 2
     while rig.at_hand:
         rig.end(0)
