@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from tq.app.signal import Signal
     from tq.app.streams import StreamEvent
     from tq.app.task import AsyncTask, BoundTask, Task
+    from tq.app.value import Value, ValueWatch
     from tq.app.workflows.handles import GroupHandle, WorkflowHandle
     from tq.app.workflows.workflow import Group, Workflow, group
     from tq.client.async_client import AsyncClient, AsyncEvents, AsyncSession
@@ -71,6 +72,7 @@ if TYPE_CHECKING:
     from tq.client.operations.signals import Signalled
     from tq.client.operations.steps import StepInfo, StepPage
     from tq.client.operations.streams import Part, StreamPage
+    from tq.client.operations.values import StoredValue, TaskValues
     from tq.client.specs import After, Debounce, Priority, Retry, TaskSpec, Unique
     from tq.client.sync_client import Client, Events, Session
     from tq.client.task_records import DivergenceInfo, RunningStep
@@ -208,6 +210,7 @@ __all__ = [
     "StepInfo",
     "StepPage",
     "Stopped",
+    "StoredValue",
     "StreamEvent",
     "StreamPage",
     "Submitted",
@@ -221,11 +224,14 @@ __all__ = [
     "TaskOptions",
     "TaskSkipped",
     "TaskSpec",
+    "TaskValues",
     "Timings",
     "TqError",
     "Unauthenticated",
     "Unique",
     "Unsupported",
+    "Value",
+    "ValueWatch",
     "Visitor",
     "WaitTimeout",
     "WorkerInfo",
@@ -259,6 +265,7 @@ _NAMES_BY_MODULE = {
     "tq.app.promise": ("Promise", "PromiseOptions"),
     "tq.app.serialization.codecs": ("Codec", "JsonCodec"),
     "tq.app.signal": ("Signal",),
+    "tq.app.value": ("Value", "ValueWatch"),
     "tq.app.task": ("AsyncTask", "BoundTask", "Task"),
     "tq.app.workflows.handles": ("GroupHandle", "WorkflowHandle"),
     "tq.app.streams": ("StreamEvent",),
@@ -300,6 +307,7 @@ _NAMES_BY_MODULE = {
     "tq.client.operations.durable_tasks": ("DurablePage", "Resolved"),
     "tq.client.task_records": ("DivergenceInfo", "RunningStep"),
     "tq.client.operations.signals": ("Signalled",),
+    "tq.client.operations.values": ("StoredValue", "TaskValues"),
     "tq.client.operations.steps": ("StepInfo", "StepPage"),
     "tq.client.operations.streams": ("Part", "StreamPage"),
     "tq.client.specs": ("After", "Debounce", "Priority", "Retry", "TaskSpec", "Unique"),

@@ -28,6 +28,7 @@ from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
 from tq.app.task import AsyncTask, BoundTask, Task
+from tq.app.value import Value
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
 from tq.client.fork_safety import register_for_fork
@@ -552,6 +553,39 @@ class App(CopiedByReference):
             ```
         """
         return Signal(self, name, type)
+
+    @overload
+    def value(self, name: str, type: type[R], /) -> Value[R]: ...
+    @overload
+    def value(self, name: str, type: Any, /) -> Value[Any]: ...
+    def value(self, name: str, type: Any, /) -> Value[Any]:
+        """Declare a stored value: state that a task sets, and that you can read or follow without a worker.
+
+        Args:
+            name: The value's name. Tasks and readers must use the same name.
+            type: The value's type.
+
+        Returns:
+            A ``Value``. Call its ``set(...)`` in a task, and its ``get(task)`` or ``watch(task)`` anywhere.
+
+        Raises:
+            ConfigError: The type cannot be serialized.
+            InvalidRequest: The name is empty or too long.
+
+        Example:
+            ```python
+            stage = app.value("stage", str)
+
+            @app.durable_task
+            def checkout(order: str) -> None:
+                stage.set("paying")
+                charge(order)
+
+            for name in stage.watch(checkout.submit("order-17")):
+                print(name)
+            ```
+        """
+        return Value(self, name, type)
 
     def cron(self, expression: str, /, **options: Unpack[CronOptions]) -> Callable[[AnyTask], AnyTask]:
         """Return a decorator that runs a task periodically. Place it above ``@app.task``.

@@ -498,6 +498,8 @@ class Broker:
         self.flush()  # Send the responses first, so that callers do not wait for the work below.
         # Wake the requests that are waiting for this log index or for a task, and send the events to subscribers.
         self.replica.waits.on_applied(entry.index, applied.events)
+        if applied.tasks_with_new_values:
+            self.replica.waits.on_values_written(applied.tasks_with_new_values)
         self.replica.events.on_applied(applied)
         self.statistics.on_applied(applied)
         if applied.api_keys_changed:

@@ -16,7 +16,7 @@ from tq.cli.options.filters import FilterOptions
 
 TOPICS: Final = {
     "Run": ("dev", "worker", "broker", "web", "outbox"),
-    "Tasks": ("submit", "status", "list", "explain", "stream", "complete", "signal", "cancel", "retry", "run-again", "resolve", "purge", "jobs"),
+    "Tasks": ("submit", "status", "list", "explain", "stream", "values", "complete", "signal", "cancel", "retry", "run-again", "resolve", "purge", "jobs"),
     "Queues and schedules": ("queues", "queue-depth", "limits", "cron", "hooks"),
     "Monitoring": ("workers", "failures", "events", "history", "stats"),
     "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore", "compact"),

@@ -97,6 +97,7 @@ class ReportOutcome(enum.IntEnum):
     ALREADY = 1
     STALE = 2
     FULL = 3  # The task's step log has reached a limit.
+    TOO_MANY_VALUES = 4  # The task already has the most stored values that it may have.
 
 
 class SettleOutcome(enum.IntEnum):

@@ -89,6 +89,7 @@ class StepRecord:
         duplicates: For a submission, one byte per ID that is 1 for a duplicate, without trailing zeros.
         secret: For ``PASSED``, ``[name, content type, data]`` of a secret that seals keys (``history_secrets.py``).
         is_unreadable: For ``PASSED``, the task paused because a worker could not decode the value ``key``.
+        value: For ``PASSED``, the fields of the ``ValueWrite`` with which the task set a stored value.
         winner: For the result of ``first``, ``[digest of the candidates, identity of the winning candidate]``.
         signal_number: For the result of ``first``, the mailbox number of the signal that won.
         undo_key: For the ``BEGUN`` of a step, a hash of the compensation and its arguments.
@@ -128,6 +129,7 @@ class StepRecord:
     repeated: Sequence[str] = ()
     duplicates: bytes | None = None
     secret: Sequence[Any] = attrs.field(default=(), repr=False)
+    value: Sequence[Any] = attrs.field(default=(), repr=False)
     is_unreadable: bool = False
     winner: Sequence[bytes] = ()
     signal_number: int | None = None
@@ -227,6 +229,11 @@ def encode_unreadable_note(key: bytes, name: str) -> bytes:
     return cbor.dumps([int(Kind.PASSED), key, name, _NO_DURATION, []])
 
 
+def encode_set(key: bytes, name: str) -> bytes:
+    """Encode the record that a task set the stored value ``name``. The caller must append the field ``value``."""
+    return cbor.dumps([int(Kind.PASSED), key, name, _NO_DURATION, []])
+
+
 def encode_try(key: bytes, name: str, ms: int) -> bytes:
     """Encode the record of one failed try, lasting ``ms``, of a step that has its own retry policy.
 
@@ -282,6 +289,7 @@ _EXTRAS = {
     "patch": "patch",
     "repeated": "repeated",
     "secret": "secret",
+    "value": "value",
     "duplicates": "d",
     "is_unreadable": "unreadable",
     "winner": "w",

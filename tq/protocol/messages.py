@@ -78,6 +78,10 @@ _LAST_LINES = f.row(f.id16, f.integer(), f.text(LOG_BYTES_MAX))
 RUNNING_STEPS_MAX = 2_000  # Per heartbeat.
 _RUNNING_STEP = f.row(f.integer(), f.text(limits.NAME_CHARS_MAX), f.integer(0, limits.DURATION_MS_MAX))
 _CHECKPOINT = f.row(f.id16, f.integer(), f.integer(), f.nullable(f.byte_string(limits.CHECKPOINT_BYTES_MAX)))
+_VALUE_NAME = f.text(limits.NAME_CHARS_MAX, 1)
+_VALUE_CONTENT = (f.text(limits.CONTENT_TYPE_CHARS_MAX), f.byte_string(limits.VALUE_BYTES_MAX))
+_VALUE_WRITE = f.row(f.id16, f.integer(), f.integer(), _VALUE_NAME, *_VALUE_CONTENT)
+_STORED_VALUE = f.row(_VALUE_NAME, f.integer(), *_VALUE_CONTENT)
 _STEP_ROW = f.row(
     f.id16, f.integer(), f.integer(), f.byte_string(limits.STEP_LOG_ROW_BYTES_MAX), f.nullable(f.byte_string(limits.SPEC_BYTES_MAX)), f.flag
 )  # fmt: skip
@@ -990,14 +994,19 @@ class Checkpoint(Request):
 
     ``number`` increases within an attempt, so a delayed checkpoint cannot overwrite a newer one. If ``data`` is None,
     the checkpoint is cleared.
+
+    Instead of ``items``, the request can have ``values``, which set the stored values of tasks. Each of those is
+    [id, fence, number, name, content type, data].
     """
 
     TYPE = 0x1B
+    LATER = 1
     ACCESS = AccessRule(WORK, WORKER_ACTION)
     SERVED_BY = LEADER
     rid: Rid
     session: Id
     items: Annotated[list[list[Any]], f.array(_CHECKPOINT, limits.SESSION_TASKS_MAX)]
+    values: Annotated[list[list[Any]] | None, f.nullable(f.array(_VALUE_WRITE, limits.SESSION_TASKS_MAX))] = None
 
 
 @attrs.frozen
@@ -1008,6 +1017,38 @@ class CheckpointReply(Message):
     rid: Rid
     index: Index
     items: Annotated[list[Any], f.array(_REPORT_ITEM, limits.SESSION_TASKS_MAX)]
+
+
+@attrs.frozen
+class GetValues(Request):
+    """A request for a task's stored values, or only for the one with ``name``.
+
+    If none of them has a version above ``after``, the broker waits up to ``wait_ms`` for the task to set any value or
+    to finish.
+    """
+
+    TYPE = 0x2F
+    ACCESS = AccessRule(SUBMIT | READ, "reading the values of a task")
+    SERVED_BY = ANY_NODE
+    rid: Rid
+    id: Id
+    name: Annotated[str | None, _MAYBE_NAME] = None
+    after: Index = 0
+    wait_ms: Annotated[int, f.integer(0, limits.WAIT_MS_MAX)] = 0
+    min_index: Index = 0
+
+
+@attrs.frozen
+class ValuesReply(Message):
+    """The task's type and state, its values as [name, version, content type, data], and the task that replaced it."""
+
+    TYPE = 0xAF
+    rid: Rid
+    index: Index
+    type: Name
+    state: Annotated[int, _STATE]
+    values: Annotated[list[list[Any]], f.array(_STORED_VALUE, limits.TASK_VALUES_MAX)]
+    replaced_by: Annotated[bytes | None, f.nullable(f.id16)]
 
 
 @attrs.frozen

@@ -31,7 +31,7 @@ from tq.statemachine import format_version, key_values, timers
 from tq.statemachine.access import audit, key_commands, scoped_submit
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle
+from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle, values
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
@@ -250,6 +250,7 @@ class StateMachine:
             ctx.api_keys_changed,
             ctx.values_changed,
             ctx.changed_limits,
+            ctx.tasks_with_new_values,
         )
 
 
@@ -332,6 +333,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.QueueSet: update_settings.update_settings,
     c.Checkpoint: checkpoint.save_checkpoints,
     c.Remember: step_log.append_steps,
+    c.ValuesSet: values.set_values,
     c.NamesForget: interning_gc.collect_names,
     c.KeyCreate: key_commands.create_key,
     c.KeyRevoke: key_commands.revoke_key,

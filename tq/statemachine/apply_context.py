@@ -72,6 +72,7 @@ class ApplyContext:
         "settings",
         "state_format",
         "submitted_spec",
+        "tasks_with_new_values",
         "time_ms",
         "txn",
         "types",
@@ -142,6 +143,7 @@ class ApplyContext:
         self.sessions_ended: list[bytes] = []
         self.api_keys_changed: list[str] = []
         self.changed_limits: list[bytes] = []
+        self.tasks_with_new_values: list[bytes] = []
         # The keys that changed in the key-value store.
         self.values_changed: list[str] = []
 

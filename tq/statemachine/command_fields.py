@@ -16,6 +16,7 @@ from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
 from tq.model.hooks import HOOK_STATES
 from tq.model.named_limits import CHANGES, FIRST_REQUEST
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
+from tq.model.value_record import is_valid_write
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
 
 Check = Callable[[Any], bool]
@@ -148,6 +149,11 @@ def is_checkpoint(value: Any) -> bool:
     data = value[3]
     is_valid_data = data is None or (is_bytes(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
     return is_lease(value[:2]) and is_number(value[2]) and is_valid_data
+
+
+def is_value_write(value: Any) -> bool:
+    """Return whether ``value`` is ``[task ID, fencing token, number, name, content type, data]``."""
+    return value.__class__ is list and is_lease(value[:2]) and is_valid_write(value[2:])
 
 
 def is_step_append(value: Any) -> bool:
@@ -327,6 +333,10 @@ Outcomes = Annotated[
 Checkpoints = Annotated[
     list[list[object]], list_of(is_checkpoint, BATCH_MAX),
     f"must be a list of [id, fence, number, data], with at most {limits.CHECKPOINT_BYTES_MAX} bytes of data each",
+]  # fmt: skip
+ValueWrites = Annotated[
+    list[list[object]], list_of(is_value_write, BATCH_MAX),
+    f"must be a list of [id, fence, number, name, content type, data], with at most {limits.VALUE_BYTES_MAX} bytes of data each",
 ]  # fmt: skip
 StepAppends = Annotated[
     list[list[object]], list_of(is_step_append, BATCH_MAX),

@@ -24,6 +24,7 @@ from tq.model.divergence import is_durable_row
 from tq.model.enums import CONTINUE, FAIL, FOLLOW, JOB_OPERATIONS, LIMITED, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME, STEP_ITEM_UNDO
 from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
+from tq.model.value_record import find_write
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
@@ -35,8 +36,8 @@ FORMAT = 6
 3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
 4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
 5. (Release 0.4.0.) FORMAT_RAISE, and the commands, outcomes and rules of durable tasks.
-6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, UNDOS_HOLD, named limits, compact tombstones, and smaller slices
-   of work.
+6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, UNDOS_HOLD, named limits, stored values, compact tombstones,
+   and smaller slices of work.
 """
 RETENTION_FORMAT: Final = 6
 """Once the state has this format, tombstones are compact and record their queue, and slices of work are smaller."""
@@ -44,6 +45,8 @@ LIMITS_FORMAT: Final = 6
 """The format of named limits. Once the state has it, tasks that wait for a limit take turns by fair key."""
 HOOKS_FORMAT: Final = 6
 """The format of completion hooks."""
+VALUES_FORMAT: Final = 6
+"""The format of stored values."""
 MEMBERSHIP_FORMAT: Final = 4
 """The format that all nodes must support before the cluster's members or their addresses can change."""
 DURABLE_FORMAT: Final = 5
@@ -119,6 +122,7 @@ class Op(enum.IntEnum):
     FINISHED_BYTES_SET = 87
     SIGNAL = 90
     UNDOS_HOLD = 91
+    VALUES_SET = 95
     LIMITS_DECLARE = 100
     LIMIT_CHANGE = 101
     LIMITS_ACQUIRE = 102
@@ -619,6 +623,15 @@ class Checkpoint(Command):
 
 
 @attrs.frozen
+class ValuesSet(Command):
+    """Store values of running tasks (``attempts/values.py``). The response has one ReportItem per item."""
+
+    OP = Op.VALUES_SET
+    SINCE = VALUES_FORMAT
+    items: f.ValueWrites  # [id, fence, number, name, content type, data]
+
+
+@attrs.frozen
 class Remember(Command):
     """Append records to the step logs of running tasks (``durable/step_log.py``).
 
@@ -647,6 +660,8 @@ class Remember(Command):
         undos = [item[STEP_ITEM_UNDO] for item in items if item[STEP_ITEM_UNDO] is not None]
         if undos and format_of(undos) >= LIMITS_FORMAT:
             return format_of(undos)
+        if any(find_write(item[3]) for item in items):
+            return VALUES_FORMAT
         return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
 
 

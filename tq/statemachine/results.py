@@ -79,6 +79,7 @@ class ApplyResult:
         api_keys_changed: The IDs of API keys that became inactive, or whose secrets changed.
         values_changed: The keys of the notes that were written.
         changed_limits: The IDs of the named limits that have open requests and may have opened.
+        tasks_with_new_values: The IDs of the tasks whose stored values were written.
     """
 
     index: int
@@ -94,6 +95,7 @@ class ApplyResult:
     api_keys_changed: Sequence[str] = ()
     values_changed: Sequence[str] = ()
     changed_limits: Sequence[bytes] = ()
+    tasks_with_new_values: Sequence[bytes] = ()
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:

@@ -32,6 +32,7 @@ machine's loops cannot afford a call for each row.
 |            | "js", id                                                         | sweeps, `tq/statemachine/durable/earlier_runs.py` |
 |            | "jp", position                                                   | id, `tq/statemachine/durable/keyed_promises.py` |
 |            | "v", 0, id · "v", 1, id, id                                      | step copies, `tq/statemachine/durable/step_copy.py` |
+|            | "v", 2, id · "v", 3, id, slot u8                                 | stored values, `tq/statemachine/attempts/values.py` |
 |            | "z", id                                                          | paused tasks, `tq/statemachine/durable/pause_record.py` |
 |            | "n", 0, id · "n", 1, id, hash, number u64                        | mailboxes, `tq/statemachine/durable/mailbox.py` |
 |            | "n", 2, id                                                       | content hash, `tq/statemachine/durable/continue_as_new.py` |
@@ -774,6 +775,16 @@ def checkpoint(id: bytes) -> bytes:
     The suffix is higher than any row number, so it cannot collide with the task's history rows in the same table.
     """
     return id + b"\xff\xff\xff\xff"
+
+
+def value_directory(id: bytes) -> bytes:
+    """Return the key of the row that lists the stored values of task ``id``."""
+    return b"v\x02" + id
+
+
+def value_data(id: bytes, slot: int) -> bytes:
+    """Return the key of one stored value of task ``id``. ``slot`` is its position in the task's directory."""
+    return b"v\x03" + id + bytes((slot,))
 
 
 def step_log_head(id: bytes) -> bytes:

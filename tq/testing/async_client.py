@@ -22,6 +22,7 @@ from tq.client.io.runner import AsyncRunner
 from tq.client.middleware import MiddlewareChain
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
+from tq.client.operations.values import TaskValues
 from tq.model.stream_buffer import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
@@ -136,6 +137,24 @@ class SimulatedAsyncClient(AsyncClient):
             time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, timeout)
         )
         return info
+
+    async def task_values(
+        self,
+        id: TaskId,
+        *,
+        name: str | None = None,
+        after: int = 0,
+        wait: float | None = 0,
+        timeout: float | None = None,
+    ) -> TaskValues:
+        """Read a task's values like ``tq.AsyncClient.task_values``, skipping virtual time in which nothing happens."""
+        effects = self._operations.task_values(id, name=name, after=after, wait=wait, timeout=timeout)
+        if self._chain is not None:  # Apply the client's middleware.
+            effects = self._chain.around("task_values", effects)
+        seen: TaskValues = await self._run(
+            time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, wait, after)
+        )
+        return seen
 
     async def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
         """Wait for the partial results that the task ``id`` has streamed after the offset ``after``.

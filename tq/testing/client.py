@@ -11,6 +11,7 @@ from tq.client.filters import EventFilters
 from tq.client.ids import TaskId
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
+from tq.client.operations.values import TaskValues
 from tq.client.sync_client import Client, Events
 from tq.model.stream_buffer import StreamEntry
 from tq.model.stream_source import Source
@@ -55,6 +56,21 @@ class SimulatedClient(Client):
         if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("wait", effects)
         return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
+
+    def task_values(
+        self,
+        id: TaskId,
+        *,
+        name: str | None = None,
+        after: int = 0,
+        wait: float | None = 0,
+        timeout: float | None = None,
+    ) -> TaskValues:
+        """Read a task's values like ``tq.Client.task_values``, skipping virtual time in which nothing happens."""
+        effects = self._operations.task_values(id, name=name, after=after, wait=wait, timeout=timeout)
+        if self._chain is not None:  # Apply the client's middleware.
+            effects = self._chain.around("task_values", effects)
+        return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, wait, after))
 
     def hand_out(self, id: bytes, part: bytes, source: Source | None = None) -> None:
         """Store a partial result that task ``id`` sent with ``current().stream``.

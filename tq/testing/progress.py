@@ -30,7 +30,7 @@ class DrivingChannel:
         need no wrapping, so they are reused directly.
         """
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
-        self.has_backlog = channel.has_backlog
+        self.has_backlog, self.set_value = channel.has_backlog, channel.set_value
         self._channel = channel
         self._drive = drive
         self._drive_alone = drive_alone
@@ -42,6 +42,10 @@ class DrivingChannel:
     @property
     def supports_steps(self) -> bool:
         return self._channel.supports_steps
+
+    @property
+    def supports_values(self) -> bool:
+        return self._channel.supports_values
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         """Store a checkpoint, run the simulation until the broker responds, and pass any error to ``done``."""
@@ -99,7 +103,7 @@ class PostingChannel:
         The methods that take no callback need no wrapping, so they are reused directly.
         """
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
-        self.has_backlog = channel.has_backlog
+        self.has_backlog, self.set_value = channel.has_backlog, channel.set_value
         self._channel = channel
         self._post = post
 
@@ -110,6 +114,10 @@ class PostingChannel:
     @property
     def supports_steps(self) -> bool:
         return self._channel.supports_steps
+
+    @property
+    def supports_values(self) -> bool:
+        return self._channel.supports_values
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self._channel.save_checkpoint(context, number, data, lambda error: self._post(lambda: done(error)))

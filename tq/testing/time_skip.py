@@ -16,6 +16,7 @@ from tq.client.effects import Operation, Pause, T
 from tq.client.ids import TaskId, to_bytes
 from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
+from tq.statemachine.attempts import values
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.testing.quiescence import BACKGROUND_TIMERS, WaitMonitor
@@ -32,20 +33,35 @@ class TimeSkip(Pause):
 
 
 def wait_with_skips(
-    driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], id: TaskId, timeout: float | None
+    driver: WaitMonitor,
+    runtime: SimRuntime,
+    operation: Operation[T],
+    id: TaskId,
+    timeout: float | None,
+    values_after: int | None = None,
 ) -> Operation[T]:
     """Run a client's wait for a task, and skip over periods of virtual time in which no timer is due.
 
-    Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress.
+    Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress. With ``values_after``,
+    a skip also ends when the task has a stored value with a higher version.
     """
+    raw = to_bytes("id", id)
+
+    def is_done() -> bool:
+        return has_finished(runtime, raw) or (values_after is not None and _values_version(runtime, raw) > values_after)
+
     with driver.waiting(timeout):
-        return (yield from _wait(driver, runtime, operation, to_bytes("id", id), timeout))
+        return (yield from _wait(driver, runtime, operation, is_done, timeout))
 
 
 def _wait(
-    driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
+    driver: WaitMonitor,
+    runtime: SimRuntime,
+    operation: Operation[T],
+    is_done: Callable[[], bool],
+    timeout: float | None,
 ) -> Operation[T]:
-    """Run a client's wait for the task ``id``, and skip the virtual time in which nothing would happen.
+    """Run a client's wait for a task, and skip the virtual time in which nothing would happen, until ``is_done``.
 
     ``operation`` is the client's normal polling loop: a generator that yields I/O actions (effects) and receives their
     results. This generator passes both through unchanged. If the broker's next timer is far away, it also yields a
@@ -75,7 +91,7 @@ def _wait(
                 skip_ms = _skippable_ms(runtime, end_ms) if polls >= POLLS_BEFORE_SKIP else 0
                 # Skip only if that covers more time than one long poll. The skip ends early if the task finishes.
                 if skip_ms > limits.WAIT_MS_MAX:
-                    yield TimeSkip(skip_ms, lambda: has_finished(runtime, id))
+                    yield TimeSkip(skip_ms, is_done)
             except TqError as error:
                 effect = operation.throw(error)
             else:
@@ -102,6 +118,15 @@ def _skippable_ms(runtime: SimRuntime, end_ms: int | None) -> int:
         return 0
     idle_ms = first_ms - broker.replica.log_time.now_ms()
     return idle_ms if end_ms is None else min(idle_ms, end_ms - runtime.now_ms - 1)  # Leave time for one more poll.
+
+
+def _values_version(runtime: SimRuntime, id: bytes) -> int:
+    """Return the highest version among an existing task's stored values. It is 0 while there is no leader."""
+    leader = runtime.leader()
+    if leader is None:
+        return 0
+    txn = runtime.broker(leader).txn
+    return max([entry.version for entry in values.read_directory(txn, queries.load_task(txn, id))], default=0)
 
 
 def has_finished(runtime: SimRuntime, id: bytes) -> bool:

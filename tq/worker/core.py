@@ -67,6 +67,7 @@ MULTI_BROKER_SILENCE_MS: Final = 1_000  # Ping this soon if there is another bro
 STALL_MS: Final = 1_000  # A step that is this late means that the worker itself was stalled.
 FOREVER_MS: Final = limits.DURATION_MS_MAX
 PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO reply.
+VALUES_FEATURE: Final = "values"
 STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
 LIMITS_FEATURE: Final = "limits"
@@ -147,6 +148,7 @@ class WorkerCore:
             self._next_rid,
             self._start_move,
         )
+        self.attempts.values = self.side_channel.values
         self._reporter = OutcomeReporter(self._reports, self.attempts, self.statistics, self._next_rid, self._log_event)
         # Asks the broker whether tasks are queued while all slots are in use.
         self._backlog = self.side_channel.backlog = BacklogProbe(
@@ -177,6 +179,7 @@ class WorkerCore:
         # Whether the broker stores the last log lines of attempts.
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
+        self.side_channel.supports_values = VALUES_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._broker_features = hello.features
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features
@@ -426,6 +429,7 @@ class WorkerCore:
             self._reports.has_in_flight
             or self.side_channel.checkpoints.has_in_flight
             or self.side_channel.step_writes.has_in_flight
+            or self.side_channel.values.writes.has_in_flight
             or self.side_channel.limits.settlements.has_in_flight
             or self._register_rid is not None
             or self._deregister_rid is not None
@@ -507,7 +511,7 @@ class WorkerCore:
         """Advance a graceful shutdown: close the session once all outcomes are acknowledged, or when the time is up."""
         if now_ms >= self._drain_until_ms:
             self._on_drain_timeout()
-        elif not self.attempts.running and not len(self._reports):
+        elif not self.attempts.running and not len(self._reports) and not self.side_channel.values.is_in_use:
             self._close_session()
 
     def _on_drain_timeout(self) -> None:

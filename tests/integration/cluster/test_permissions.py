@@ -183,6 +183,7 @@ ROWS: dict[str, Arguments] = {
     "get_result": on_object(Shop.finished_task),
     "explain_task": on_object(Shop.task),
     "list_steps": on_object(Shop.task),
+    "get_task_values": on_object(Shop.task),
     "stream_parts": on_object(Shop.finished_task),
     "complete_task": on_object(Shop.promise),
     "complete_promise": lambda shop, _queue: ({"name": "wage", "key": shop.name()}, {}),

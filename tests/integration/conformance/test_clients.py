@@ -261,6 +261,8 @@ def test_promises(kind: ClientKind, broker: Broker, queue: str) -> None:
             assert (await client.wait(good.id, 5)).result == b"true"
             assert (await client.get(bad.id)).state == "dead"
             assert not (await client.steps(good.id)).steps
+            seen = await client.task_values(good.id, wait=5)
+            assert (seen.state, seen.version, seen.values) == ("completed", 0, {})
 
     kind.run(scenario)
 

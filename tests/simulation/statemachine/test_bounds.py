@@ -309,6 +309,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.JOB_BEGIN: [number_id(4), 2, [None, None, None, None, None], None, 0, draw(odd), "ana"],
         Op.JOB_STOP: [number_id(4), draw(odd)],
         Op.CLUSTER_FORM: [number_id(5), "n"],
+        Op.VALUES_SET: [[[number_id(1), 3 * limits.FENCE_ORDINALS, draw(st.integers(0, 2)), "n", "t", draw(odd)]]],
         Op.CHECKPOINT: [[[number_id(1), 3 * limits.FENCE_ORDINALS, draw(st.integers(0, 2)), draw(odd)]]],
         Op.SETTLE: [
             task_spec.encode(task_spec.Spec(number_id(12), "ask", b"", promise=True)),

@@ -51,6 +51,7 @@ class DurableTaskRig:
         return [decode(row) for _, row in self.rows]
 
     supports_steps = True
+    supports_values = True
     suspend_after_ms = 0
 
     def report_progress(self, context: Context) -> None: ...

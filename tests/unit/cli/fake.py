@@ -10,6 +10,7 @@ import typer.testing
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
+from tq import TaskValues
 from tq.cli.base import CliEnv
 from tq.cli.main import new_app
 from tq.client.models import (
@@ -82,6 +83,7 @@ class FakeClient:
             "settle": Settled(is_new=True, was_awaited=True),
             "fail": True,
             "steps": StepPage([], None),
+            "task_values": TaskValues(ID, "t", "pending", 0, {}),
             "explain": Explanation("pending: first in line", {**FACTS, "ahead": 0}),
             "pause": QueueSettings(paused=QueuePause("ann@here", 1.0)),
             "resume": QueueSettings(),

@@ -27,6 +27,7 @@ from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import Operations
 from tq.client.specs import TaskFields, encode
 from tq.errors import InvalidRequest, ProtocolError, TqError
+from tq.model.enums import State
 from tq.protocol import messages as m
 
 OWN_MESSAGES = re.compile(
@@ -79,6 +80,8 @@ class Broker(MachineBroker):
                 return m.GroupMembersReply(request.rid, 1, [], None)
             case m.ListDurable():
                 return m.ListDurableReply(request.rid, 1, [], None, None)
+            case m.GetValues():
+                return m.ValuesReply(request.rid, 1, "t", int(State.COMPLETED), [], None)
             case m.GetSteps():
                 return m.StepsReply(request.rid, 1, [], None)
             case m.GetInputs():

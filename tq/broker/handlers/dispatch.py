@@ -42,6 +42,7 @@ from tq.broker.handlers.promises import PromiseHandlers
 from tq.broker.handlers.reads import ReadHandlers
 from tq.broker.handlers.schedules import CronHandlers
 from tq.broker.handlers.signals import SignalHandlers
+from tq.broker.handlers.values import ValueHandlers
 from tq.broker.handlers.workers import WorkerHandlers
 from tq.broker.handlers.writes import WriteHandlers
 from tq.broker.leader.leadership import Leadership
@@ -118,7 +119,7 @@ class Dispatcher:
         self._handlers = collect_handlers(
             self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
-            LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor),
+            LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor), ValueHandlers(replica),
         )  # fmt: skip
 
     @handles(m.Tell)

@@ -327,23 +327,27 @@ class WorkerHandlers:
 
     @handles(m.Checkpoint)
     def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
-        """Propose the checkpoints that a worker's running tasks have saved, and reply with a result for each.
+        """Propose the checkpoints or stored values of a worker's running tasks, and reply with a result for each.
 
         Tasks in queues that the worker's API key may not see are left out and reported as stale.
         """
-        rid = message.rid
-        check_range("items", len(message.items), 1, limits.SESSION_TASKS_MAX)
+        rid, values = message.rid, message.values
+        check_range("items", len(message.items), *((0, 0) if values else (1, limits.SESSION_TASKS_MAX)))
         # Any request shows that the worker is alive, so extend its session.
         self._leadership.leases.touch(message.session)
-        items, hidden = self._split_hidden(requester, message.items)
+        items, hidden = self._split_hidden(requester, values or message.items)
         if not items:
             requester.send(m.CheckpointReply(rid, self._replica.applied_index, merge_hidden(items, hidden)))
             return
-        size = sum([len(data or b"") for _id, _fence, _number, data in items])
-        check_batch_bytes("items", size, "checkpoints")
+        if values:
+            size = sum([len(name) + len(type_) + len(data) for _id, _fence, _number, name, type_, data in items])
+            check_batch_bytes("values", size, "values")
+        else:
+            size = sum([len(data or b"") for _id, _fence, _number, data in items])
+            check_batch_bytes("items", size, "checkpoints")
         # The size estimate adds ``ITEM_BYTES`` for the fixed fields of each item.
         self._leadership.propose(
-            commands.Checkpoint(items),
+            commands.ValuesSet(items) if values else commands.Checkpoint(items),
             len(items),
             size + len(items) * ITEM_BYTES,
             make_responder(

@@ -33,14 +33,14 @@ from tq.broker.core.periodic import Propose
 from tq.broker.leader.proposer import Proposer
 from tq.errors import DiskFull
 from tq.raft.log.journal import LOW_DISK_SEGMENT_BYTES
-from tq.statemachine.commands import Checkpoint, Command, Remember, Report, Settle, Submit
+from tq.statemachine.commands import Checkpoint, Command, Remember, Report, Settle, Submit, ValuesSet
 from tq.system import Clock, Disk, RealDisk
 
 CHECK_INTERVAL_MS = 1_000
 COPIES = 2  # Accepted data is written twice: to the log and to the store.
 RESERVE_BYTES_MAX = 64 * limits.MIB
 TIGHT_BYTES = 64 * limits.MIB  # This far above the watermark, the log shrinks before anything is rejected.
-DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle)  # Commands that carry user data.
+DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle, ValuesSet)  # Commands that carry user data.
 SMALL_ITEM_BYTES = 1 * limits.KIB  # Commands with at most this size per task are always accepted.
 SAMPLE_INTERVAL_MS: Final = 600_000
 SAMPLES_MAX: Final = 144

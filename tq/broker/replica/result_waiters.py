@@ -1,4 +1,4 @@
-"""Waits for a task or group to finish, for a signal, or for a log index to be applied. Each node serves its own.
+"""Waits for a task or group to finish, for a signal or a value, or for a log index. Each node serves its own.
 
 Waits are limited in number and duration, and the client repeats a wait that times out. A wait is cancelled when its
 connection closes.
@@ -7,7 +7,7 @@ connection closes.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import attrs
@@ -45,6 +45,7 @@ class WaitRegistry:
         self._deadlines = deadlines
         # The waits for tasks and groups by ID, and the waits for signals by (task ID, signal name).
         self._by_task: WaitTable = {}
+        self._by_values: WaitTable = {}  # The waits for a task to set a value or to finish, by its ID.
         self._by_index: WaitTable = {}
         # A heap of the awaited log indexes. It can still contain indexes whose waits have ended.
         self._indexes: list[int] = []
@@ -55,7 +56,7 @@ class WaitRegistry:
 
         Returns a function that cancels the wait.
         """
-        return self._wait_for(id, wait_ms, callback)
+        return self._wait_for(self._by_task, id, wait_ms, callback)
 
     def wait_for_signal(
         self, id: bytes, name: str, wait_ms: int, callback: Callable[[bool], None]
@@ -65,21 +66,35 @@ class WaitRegistry:
 
         Returns a function that cancels the wait.
         """
-        return self._wait_for((id, name), wait_ms, callback)
+        return self._wait_for(self._by_task, (id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
         """End the waits for the signal ``name`` to task ``id``, and pass True (success) to their callbacks."""
         self._finish_all(self._by_task, (id, name), True)
 
-    def _wait_for(self, key: object, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+    def wait_for_values(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+        """Call ``callback`` once: with True when the task sets a value or finishes, or with False after ``wait_ms``.
+
+        Returns a function that cancels the wait.
+        """
+        return self._wait_for(self._by_values, id, wait_ms, callback)
+
+    def on_values_written(self, ids: Iterable[bytes]) -> None:
+        """End the waits for the values of these tasks."""
+        for id in ids:
+            self._finish_all(self._by_values, id, True)
+
+    def _wait_for(
+        self, table: WaitTable, key: object, wait_ms: int, callback: Callable[[bool], None]
+    ) -> Callable[[], object]:
         """Register a wait for the task or signal that ``key`` identifies, and return a function that cancels it.
 
         ``callback`` receives True when the event happens, or False after ``wait_ms``.
         """
         wait = self._create(callback)
-        self._by_task.setdefault(key, {})[wait] = None
-        wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(self._by_task, key, wait, False))
-        return lambda: self._remove(self._by_task, key, wait)
+        table.setdefault(key, {})[wait] = None
+        wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(table, key, wait, False))
+        return lambda: self._remove(table, key, wait)
 
     def wait_for_index(self, index: int, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
         """Call ``callback`` once: with True when ``index`` is applied, or with False after ``wait_ms``.
@@ -103,12 +118,11 @@ class WaitRegistry:
 
         ``events`` holds the entry's task events in *runs*. Each run has one kind of event and the IDs of its tasks.
         """
-        if self._by_task:
-            by_task = self._by_task
-            for run in events.runs:
-                if run.kind in FINAL_EVENTS and not by_task.keys().isdisjoint(run.ids):
+        for table in (self._by_task, self._by_values):
+            for run in events.runs if table else ():
+                if run.kind in FINAL_EVENTS and not table.keys().isdisjoint(run.ids):
                     for id in run.ids:
-                        self._finish_all(by_task, id, True)
+                        self._finish_all(table, id, True)
         self.on_index_applied(index)
 
     def on_index_applied(self, index: int) -> None:
@@ -123,16 +137,16 @@ class WaitRegistry:
         The node never applied the entries that the snapshot replaces, so any task may have finished unnoticed. All
         waits for tasks and signals therefore end, and their callers check the state again.
         """
-        for id in list(self._by_task):
-            self._finish_all(self._by_task, id, True)
+        for table in (self._by_task, self._by_values):
+            for id in list(table):
+                self._finish_all(table, id, True)
         self.on_index_applied(index)
 
     def clear(self) -> None:
         """End all waits as timed out, because the node is stopping."""
-        for id in list(self._by_task):
-            self._finish_all(self._by_task, id, False)
-        for index in list(self._by_index):
-            self._finish_all(self._by_index, index, False)
+        for table in (self._by_task, self._by_values, self._by_index):
+            for key in list(table):
+                self._finish_all(table, key, False)
 
     def __len__(self) -> int:
         return self._count

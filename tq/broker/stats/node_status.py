@@ -38,7 +38,14 @@ from tq.model.status import (
 )
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
-from tq.statemachine.commands import DURABLE_FORMAT, HOOKS_FORMAT, LIMITS_FORMAT, RETENTION_FORMAT, Remember
+from tq.statemachine.commands import (
+    DURABLE_FORMAT,
+    HOOKS_FORMAT,
+    LIMITS_FORMAT,
+    RETENTION_FORMAT,
+    VALUES_FORMAT,
+    Remember,
+)
 from tq.version import VERSION
 
 NO_RESPONSE: Final = "it did not respond in time"
@@ -114,7 +121,13 @@ class StatusReporter:
         """
         format_error = self._remote_nodes.format_gate.format_error
         # The oldest log format that each feature needs. ``Remember`` is the command that stores a step.
-        formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT, "limits": LIMITS_FORMAT, "hooks": HOOKS_FORMAT}
+        formats = {
+            "steps": Remember.SINCE,
+            "durable": DURABLE_FORMAT,
+            "limits": LIMITS_FORMAT,
+            "hooks": HOOKS_FORMAT,
+            "values": VALUES_FORMAT,
+        }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.
         if self._remote_nodes.format_gate.is_in_use(RETENTION_FORMAT):

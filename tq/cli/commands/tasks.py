@@ -22,7 +22,7 @@ from tq.cli.base import (
 )
 from tq.cli.console import echo_fields, echo_line, escape_line, print_message, sanitize
 from tq.cli.options import filters
-from tq.cli.output import groups, render, steps
+from tq.cli.output import groups, render, steps, values
 from tq.cli.output.watch import IDLE_CHECK_S, fetch_and_print, follow_events
 from tq.errors import BrokerUnavailable, NotFound, NotLeader
 from tq.model.task_options import DISPLAYED_FIELDS
@@ -84,7 +84,7 @@ def status(
     ] = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
-    """Show a task's state, result, attempts and step history.
+    """Show a task's state, result, stored values, attempts and step history.
 
     With -v, the output also includes tracebacks and the fencing token. For a group, the output summarizes its member
     tasks by state.
@@ -101,6 +101,7 @@ def status(
                 common.output,
                 _fetch_task(client, task_id),
                 steps.fetch_steps(client, task_id),
+                values.fetch_values(client, task_id),
                 common.verbose,
             )
 
@@ -154,7 +155,9 @@ def _print_state_change(env: CliEnv, output: Format, info: Any) -> None:
     render.print_styled(env, "  ".join(part for part in parts if part))
 
 
-def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], verbose: bool) -> None:
+def _print_task(
+    env: CliEnv, output: Format, info: Any, task_steps: list[Any], stored: dict[str, Any], verbose: bool
+) -> None:
     """Print a task or group for ``tq status``, together with its attempts and steps.
 
     JSON and YAML output is a single document. A terminal gets tables, and a pipe gets tab-separated lines.
@@ -162,6 +165,8 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
     row = render.to_json(info)
     if task_steps:
         row["steps"] = render.to_json(task_steps)
+    if stored:
+        row["values"] = {name: values.to_json(value) for name, value in stored.items()}
     if output is not Format.TABLE:
         render.print_document(row, output)
         return
@@ -182,9 +187,11 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
         row |= _build_celery_fields(info)
     if env.is_terminal():
         _print_for_terminal(env, info, row, verbose)
+        _print_values(stored)
         steps.print_steps(env, task_steps, info.ended_at)
         return
     render.print_record(env, output, row, _select_fields(info))
+    _print_values(stored)
     for attempt in row["history"]:
         parts = [
             f"{name} {render.format_cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]
@@ -220,6 +227,11 @@ def _build_celery_fields(info: Any) -> dict[str, Any]:
         "chord": celery.chord and " ".join(celery.chord),
         "chain": [" ".join(step) for step in celery.chain],
     }
+
+
+def _print_values(stored: dict[str, Any]) -> None:
+    for name, value in stored.items():
+        values.print_value(name, value, "value")
 
 
 def _print_errors(info: Any, verbose: bool) -> None:

@@ -38,6 +38,7 @@ from tq.client.operations.schedules import ScheduleOperations
 from tq.client.operations.signals import SignalOperations
 from tq.client.operations.steps import StepOperations
 from tq.client.operations.streams import StreamOperations
+from tq.client.operations.values import ValueOperations
 from tq.client.validation import check_bool, check_integer, check_list, duration_ms
 from tq.errors import (
     BrokerUnavailable,
@@ -60,6 +61,7 @@ ListOf = list
 
 
 class Operations(
+    ValueOperations,
     StepOperations,
     DurableTaskOperations,
     GroupOperations,

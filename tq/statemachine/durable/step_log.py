@@ -26,13 +26,14 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import TqError
-from tq.model import cbor, signal_record
+from tq.model import cbor, signal_record, value_record
 from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, Remember
+from tq.statemachine.attempts import values
+from tq.statemachine.commands import DURABLE_FORMAT, VALUES_FORMAT, Remember
 from tq.statemachine.durable import mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.table_scan import scan_range
@@ -120,7 +121,8 @@ def _append_step(
     ``has_progressed`` means that this run got further than all earlier ones, which resets the task's attempt count.
 
     Returns APPLIED on success, ALREADY for a repeated record, or FULL at a size limit. Returns STALE if ``fence`` is
-    not the fencing token of the running attempt, or if ``number`` would leave a gap.
+    not the fencing token of the running attempt, or if ``number`` would leave a gap. A record that sets a stored value
+    is stored together with the value, or not at all.
     """
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
@@ -136,6 +138,9 @@ def _append_step(
     undo_count = header.undo_count + (undo is not None)
     if number == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX or undo_count > limits.UNDOS_MAX:
         return [_FULL, None]
+    value = value_record.find_write(record) if ctx.format >= VALUES_FORMAT else None
+    if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
+        return status
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)

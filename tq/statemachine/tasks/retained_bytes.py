@@ -29,7 +29,7 @@ from typing import Final
 from tq import limits
 from tq.model.enums import State
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import history
+from tq.statemachine.attempts import history, values
 from tq.statemachine.commands import FinishedBytesSet, Timer
 from tq.statemachine.durable import step_log
 from tq.statemachine.settings import Settings
@@ -57,13 +57,15 @@ def measure(ctx: ApplyContext, task: Task, result_bytes: int) -> int:
     history_bytes = history.size_bytes(ctx.txn, task)
     ctx.read_bytes += history_bytes
     steps_bytes = step_log.read_header(ctx.txn, task).size_bytes
-    return limits.FINISHED_TASK_OVERHEAD_BYTES + task.spec_bytes + result_bytes + history_bytes + steps_bytes
+    values_bytes = values.size_bytes(ctx.txn, task) if task.flags & t.HAS_EXTENDED_OPTIONS else 0
+    stored_bytes = task.spec_bytes + result_bytes + history_bytes + steps_bytes + values_bytes
+    return limits.FINISHED_TASK_OVERHEAD_BYTES + stored_bytes
 
 
 def measure_packed(ctx: ApplyContext, id: bytes, header: bytes, result_bytes: int) -> int:
     """Like ``measure``, for a packed header. A task without any history needs no unpacking."""
     flags, history_count, spec_bytes = t.SIZE_FIELDS.unpack_from(header)
-    if history_count or flags & t.HAS_CHECKPOINT_OR_STEPS:
+    if history_count or flags & (t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS):
         return measure(ctx, t.unpack(id, header), result_bytes)
     return int(limits.FINISHED_TASK_OVERHEAD_BYTES + spec_bytes + result_bytes)
 

@@ -25,7 +25,7 @@ from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse, split_payload
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import history
+from tq.statemachine.attempts import history, values
 from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import keyed_promises, mailbox, references, step_copy, step_log, suspend, undo
 from tq.statemachine.settings import Settings
@@ -155,6 +155,8 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     # A rerun may still be copying this task's step records, so finish such copies before the records are deleted.
     step_copy.release(ctx, task)
     step_log.delete(ctx, task)
+    if task.flags & t.HAS_EXTENDED_OPTIONS:
+        values.delete(ctx, task)
     if ctx.state_format >= DURABLE_FORMAT:
         references.delete(ctx, task)
         mailbox.delete(ctx, task.id)

@@ -76,6 +76,14 @@ def get_task(txn: ReadTxn, id: bytes, parts: int, is_visible: VisibilityCheck = 
     return task_view(txn, t.unpack(id, raw), parts, is_visible=is_visible)
 
 
+def load_task(txn: ReadTxn, id: bytes) -> t.Task:
+    """Return a task's header. Raises NotFound, also for the ID of a group."""
+    raw = txn.get(Table.TASKS, id)
+    if raw is None:
+        raise task_not_found(txn, id)
+    return t.unpack(id, raw)
+
+
 def state_of(txn: ReadTxn, id: bytes) -> str | None:
     """Return the state name of a task or group, or None if it does not exist."""
     raw = txn.get(Table.TASKS, id)

@@ -11,6 +11,7 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, Final
 
+import attrs
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor, ServiceDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
@@ -80,7 +81,11 @@ def fill_message(message: Message, value: Any) -> None:
             target.SetInParent()
             fill_message(target, item)
         elif isinstance(target, MutableMapping):
-            target.update(item)
+            for key, element in item.items():
+                if attrs.has(type(element)):
+                    fill_message(target[key], element)
+                else:
+                    target[key] = element
         elif hasattr(target, "add"):
             for element in item:
                 fill_message(target.add(), element)

@@ -19,14 +19,15 @@ from tq.client import to_json
 from tq.client.models import DryRun, TaskInfo
 from tq.client.operations.schedules import CronInfo
 from tq.client.operations.steps import StepInfo
+from tq.client.operations.values import StoredValue, TaskValues
 from tq.errors import BrokerUnavailable, InternalError, TqError
 from tq.model.task_spec import JSON, Spec
 from tq.web.api.schemas import Schema
 from tq.web.api.sessions import Granted
 
-CONTENT_TYPE_FIELDS: Final = {"payload": "content_type", "result": "result_content_type"}
+CONTENT_TYPE_FIELDS: Final = {"payload": "content_type", "result": "result_content_type", "data": "content_type"}
 """The fields that hold user data, each with the field that holds its content type."""
-RECORDS_WITH_USER_DATA: Final = (TaskInfo, StepInfo, Granted)
+RECORDS_WITH_USER_DATA: Final = (TaskInfo, StepInfo, Granted, StoredValue)
 RETRY_AFTER_S: Final = 1
 NEEDS_RETRY_AFTER: Final = (429, 503)
 
@@ -44,6 +45,9 @@ def to_json_value(value: Any) -> Any:
                 del document[name]
                 document |= encode_user_data(name, getattr(value, name), getattr(value, type_name))
         return document
+    if isinstance(value, TaskValues):
+        values = {name: to_json_value(stored) for name, stored in value.values.items()}
+        return _encode_fields(attrs.evolve(value, values={})) | {"values": values}
     if isinstance(value, CronInfo):
         return {name: item for name, item in _encode_fields(value).items() if name != "task"}
     # A dry run lists its first matching tasks, whose payloads need the conversion above.

@@ -21,6 +21,7 @@ from tq.web.api import (
     steps,
     task_stream,
     tasks,
+    values,
 )
 from tq.web.api.operations import collect_operations
 
@@ -31,6 +32,7 @@ OPERATIONS: Final = collect_operations(
     jobs,
     steps,
     task_stream,
+    values,
     durable_tasks,
     promises,
     signals,

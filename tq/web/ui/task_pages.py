@@ -99,6 +99,7 @@ async def show_task(page: PageRequest) -> Response:
     # Only a group has members.
     if task.members is not None:
         return page.site.redirect(f"/groups/{id}")
+    stored = await fetch_or_none(client.task_values(id))
     step_table, same_divergence = await gather(
         lambda: steps.load_step_table(page.context, task, page.site.api.now_s()),
         lambda: durable_page.count_same_divergence(client, task),
@@ -115,6 +116,7 @@ async def show_task(page: PageRequest) -> Response:
         suggestions=suggest_actions(facts, workers),
         limit_wait=facts.get("limit", {}),
         steps=step_table,
+        stored_values={} if stored is None else stored.values,
         promise_form=promise_form.build_form(task),
         is_undone=facts.get("is_undone", False),
         failed_undos=facts.get("failed_undos", ()),

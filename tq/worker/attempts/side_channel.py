@@ -1,4 +1,4 @@
-"""Carries a running handler's requests to the broker: progress, checkpoints, step records, pages and limits.
+"""Carries a running handler's requests to the broker: progress, checkpoints, step records, pages, limits and values.
 
 Progress reports may be lost, so only a task's latest report matters. Handlers store it in their context. Every
 ``PROGRESS_MS``, the changed reports are sent in one message, which is never retransmitted. A new connection may lead to
@@ -15,19 +15,22 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 import attrs
 
 from tq import limits
-from tq.errors import StaleFence
+from tq.errors import StaleFence, TqError
 from tq.model.enums import ReportOutcome
+from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
 from tq.system import Clock
 from tq.worker.attempts.inputs import PageCallback
 from tq.worker.attempts.limit_channel import LimitChannel
 from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.attempts.value_channel import ValueChannel
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.session.backlog import BacklogProbe
@@ -81,6 +84,7 @@ class SideChannel:
     def __init__(self, clock: Clock) -> None:
         self.now_ms = clock.monotonic_ms
         self.supports_steps = False  # Whether all brokers can store step histories.
+        self.supports_values = False
         # How long a durable task may do nothing but wait before it is suspended.
         self.suspend_after_ms = SUSPEND_AFTER_MS
         self.backlog: BacklogProbe | None = None  # Tells whether other tasks are queued for this worker.
@@ -104,6 +108,7 @@ class SideChannel:
         )
         self.step_writes: RetransmitQueue[StepWrite] = RetransmitQueue(_step_write_bytes, STEP_BATCH_TASKS)
         self.limits = LimitChannel()
+        self.values = ValueChannel()
 
     # ---- any thread --------------------------------------------------------------------------------
 
@@ -146,6 +151,11 @@ class SideChannel:
         self._new_step_writes.append(StepWrite(context, number, rows, done))
         self._wake()
 
+    def set_value(self, context: Context, write: ValueWrite) -> None:
+        """Queue a stored value for sending to the broker."""
+        if self.values.add(context, write):
+            self._wake()
+
     def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
         """Queue a request about named limits. ``done`` is called on the thread of the worker's event loop."""
         self.limits.add(context, request, done)
@@ -183,14 +193,17 @@ class SideChannel:
     @property
     def is_busy(self) -> bool:
         """Whether there may be something to collect or send."""
-        if self._is_woken or self._progress_pending or self.limits.is_in_use:
+        if self._is_woken or self._progress_pending or self.limits.is_in_use or self.values.is_in_use:
             return True
         return self.checkpoints.has_unsent or self.page_requests.has_unsent or self.step_writes.has_unsent
 
     @property
     def queues(self) -> tuple[RetransmitQueue[Any], ...]:
         """The queues of requests that are sent again until the broker responds."""
-        return self.checkpoints, self.page_requests, self.step_writes, self.limits.acquisitions, self.limits.settlements
+        return (
+            self.checkpoints, self.page_requests, self.step_writes, self.limits.acquisitions, self.limits.settlements,
+            self.values.writes,
+        )  # fmt: skip
 
     def collect(self) -> None:
         """Move the requests that handlers have made from other threads into the queues for sending to the broker.
@@ -213,12 +226,24 @@ class SideChannel:
 
         writes = self.step_writes
         while self._new_step_writes:
-            writes.add(self._new_step_writes.popleft())
+            write = self._new_step_writes.popleft()
+            if write.context.value_outbox is None:
+                writes.add(write)
+            else:
+                self.values.when_stored(write.context, partial(self._queue_after_values, write))
+        if self.values.is_in_use:
+            self.values.collect(self.now_ms())
         for write in writes.drop(lambda write: write.context.lost):
             write.done(_stale_fence_error(write.context, "the attempt lost its lease"))
 
         if self.limits.is_in_use:
             self.limits.collect()
+
+    def _queue_after_values(self, write: StepWrite, error: TqError | None) -> None:
+        if error is None:
+            self.step_writes.add(write)
+        else:
+            write.done(error)
 
     def wake_ms(self, now_ms: int) -> int | None:
         """Return when the worker's event loop must next send something for this channel, or None if nothing is waiting.
@@ -227,6 +252,8 @@ class SideChannel:
         every ``PROGRESS_MS``.
         """
         due_times_ms = [ms for queue in self.queues if (ms := queue.wake_ms()) is not None]
+        if self.values.is_in_use and (values_ms := self.values.wake_ms()) is not None:
+            due_times_ms.append(max(now_ms, values_ms))
         queues_ms = min(due_times_ms, default=None)
         if not self._progress_pending:
             return queues_ms
@@ -251,6 +278,8 @@ class SideChannel:
             messages.append(m.Remember(rid, session, [item for write in writes for item in _wire_items(write)]))
         if self.limits.is_in_use:
             messages += self.limits.take_messages(next_rid, session, now_ms)
+        if self.values.is_in_use:
+            messages += self.values.take_messages(next_rid, session, now_ms)
         for rid, (request,) in self.page_requests.take_batches(next_rid, now_ms):
             context = request.context
             # A page holds either step history or the results of dependencies. `grant_index` is the log index of this
@@ -296,6 +325,8 @@ class SideChannel:
         ``items`` has one status per checkpoint. The broker sends a list instead of a plain status if it rejected the
         checkpoint because the attempt has lost its lease. That handler receives an error, and the others receive None.
         """
+        if self.values.is_in_use:
+            self.values.on_reply(rid, items)
         for checkpoint, status in zip(self.checkpoints.acknowledge(rid), items, strict=False):
             checkpoint.done(
                 _stale_fence_error(checkpoint.context, "the attempt no longer holds the task's lease")

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tq import limits
 from tq.errors import TqError
+from tq.model.value_record import ValueWrite
 from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.old_names import OldContextNames, OldSideStateNames
+from tq.worker.attempts.value_outbox import ValueOutbox
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.handlers import PermanenceCheck
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from tq.worker.durable.continuation import ContinueRequest
 
 LAZY_INIT_LOCK: Final = new_lock()
-"""Guards an attempt's early submissions and the creation of its step log. It is shared because few attempts need it."""
+"""Guards an attempt's early submissions and lazily created state. It is shared because few attempts need it."""
 
 CheckpointCallback = Callable[[TqError | None], None]
 """Called once with a checkpoint's error, or with None when the checkpoint is stored."""
@@ -48,6 +50,7 @@ class SideState(OldSideStateNames):
         "log_capture",
         "observed_errors",
         "progress",
+        "value_names",
     )
 
     def __init__(self) -> None:
@@ -63,6 +66,7 @@ class SideState(OldSideStateNames):
         self.is_abandoned = False  # Whether the worker has stopped waiting for the attempt's outcome.
         # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
+        self.value_names: tuple[str, ...] = ()  # The names of the stored values that the attempt has set.
 
 
 class Channel(Protocol):
@@ -86,6 +90,10 @@ class Channel(Protocol):
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
         """Store step records. ``number`` is the number of the first one, counted across all attempts."""
+        ...
+
+    def set_value(self, context: Context, write: ValueWrite) -> None:
+        """Send a stored value soon, and before the attempt's later step records and its outcome."""
         ...
 
     def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
@@ -121,6 +129,11 @@ class Channel(Protocol):
         """Whether all brokers can store step histories."""
         ...
 
+    @property
+    def supports_values(self) -> bool:
+        """Whether all brokers can store the values of tasks."""
+        ...
+
 
 class StreamPublisher(Protocol):
     """Publishes the partial results of ``Context.stream``."""
@@ -143,7 +156,7 @@ class AttemptState(OldContextNames):
     __slots__ = (
         "_cancel_event", "_side_state", "cancelled", "channel", "charges", "codec", "compensated_steps",
         "continue_request", "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log",
-        "stream_publisher", "task_waits", "timeout_ms",
+        "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, give_up_on: PermanenceCheck | None) -> None:
@@ -169,6 +182,7 @@ class AttemptState(OldContextNames):
         self.task_waits = 0  # The number of calls that are currently waiting for other tasks.
         # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
         self.timeout_ms: int | None = None
+        self.value_outbox: ValueOutbox | None = None  # Created by the first stored value that needs sending.
         self._cancel_event: Event | None = None  # Created by the first `wait_cancelled`.
         self._side_state: SideState | None = None  # Rarely needed state, which is created on first use.
 

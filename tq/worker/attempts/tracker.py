@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -40,7 +41,7 @@ from tq import limits
 from tq.errors import TqError
 from tq.limits import SESSION_TASKS_MAX
 from tq.model.divergence import Divergence
-from tq.model.enums import CANCELLED, COMPLETE, FAIL, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.model.task_spec import Spec, parse_each
 from tq.model.views import AttemptError
 from tq.protocol.grants import GrantRow
@@ -52,9 +53,10 @@ from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, Failur
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
 from tq.worker.attempts.open_steps import find_open_steps
-from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED
+from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import Channel
+from tq.worker.attempts.value_channel import ValueChannel
 from tq.worker.context import Context, is_last_attempt
 from tq.worker.durable.flush import stopping_outcome
 from tq.worker.handlers import Handlers
@@ -129,6 +131,7 @@ class AttemptTracker:
         self.last_lines = LastLinesSender()  # Sends the last log lines of attempts that time out or crash.
         self.on_failure: FailureCallback | None = None
         self.observer: AttemptObserver | None = None
+        self.values: ValueChannel | None = None  # Stores an attempt's values before its outcome is reported.
         # The stopped attempts that had open steps at the last check, by fence.
         self._with_open_steps: dict[int, RunningAttempt] = {}
         self._withheld: dict[int, OutcomeItem] = {}  # The cancellations of such attempts, which are not reported yet.
@@ -438,7 +441,18 @@ class AttemptTracker:
             self._log_event("task paused", fields)
         elif kind == FAIL:
             self._on_failed(attempt, FailureBody.decode(body))
-        self._reports.add(OutcomeItem(attempt.id, fence, kind, body))
+        if attempt.context.value_outbox is None or self.values is None:
+            self._reports.add(OutcomeItem(attempt.id, fence, kind, body))
+        else:
+            self.values.when_stored(attempt.context, partial(self._report_after_values, attempt, kind, body))
+
+    def _report_after_values(self, attempt: RunningAttempt, kind: int, body: Any, error: TqError | None) -> None:
+        """Queue the outcome of an attempt that has set values. A value that was rejected turns success into failure."""
+        if error is not None and kind in (COMPLETE, CONTINUE, FOLLOW, WAIT, LIMITED):
+            self._statistics.completed -= kind == COMPLETE
+            kind, body = outcome_of_error(error, lambda _error: error.fault == "caller")
+            self._on_failed(attempt, FailureBody.decode(body))
+        self._reports.add(OutcomeItem(attempt.id, attempt.fence, kind, body))
 
     def _outcome_after_stop(self, attempt: RunningAttempt, reported_children: Any) -> AttemptOutcome | None:
         """Return the outcome to report for a handler that ended with ``Stopped``, or None if nothing is reported.

@@ -24,6 +24,7 @@ from tq.errors import InvalidState, ResourceFailed, StaleFence
 from tq.model.divergence import Divergence
 from tq.model.enums import FAIL
 from tq.model.exported_history import ExportedHistory
+from tq.model.value_record import ValueWrite
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.system import RealClock
 from tq.verdicts import Stopped
@@ -107,11 +108,15 @@ class _DryRunChannel:
 
     suspend_after_ms = 0
     supports_steps = True
+    supports_values = True
 
     def __init__(self) -> None:
         self.now_ms = RealClock().monotonic_ms
 
     def report_progress(self, context: Context) -> None:
+        pass
+
+    def set_value(self, context: Context, write: ValueWrite) -> None:
         pass
 
     def suspend(self, context: Context) -> None:

@@ -155,6 +155,8 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
+    if step_log.values is not None and not context.cancelled:
+        step_log.record_deferred_values()
     # ``is_stopping`` means that the task is being suspended or paused, so its function did not run to its end.
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     if kind == CONTINUE and not step_log.is_stopping and (request := context.continue_request) and request.passed_ids:

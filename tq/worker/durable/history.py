@@ -111,6 +111,8 @@ class History:
         # The secrets that seal keys, by name: the stored `(content type, data)`, and those that this run has used.
         self.encoded_secrets: dict[str, tuple[str, bytes]] = {}
         self.secrets: dict[str, bytes] = {}
+        self.value_rows: dict[bytes, int] = {}  # The latest row of each recorded `Value.set`, by its key.
+        self.last_failure_row = -1  # The row that ends the latest failed attempt.
         self._used_run_permissions: dict[int, StepRecord] = {}  # The permissions that a call has used.
         self._events = 0  # The number of operation starts and ends so far, which gives each its order.
         # When each failure occurred, by key. An ordinary `@app.task` stores the failure's row only later.
@@ -135,6 +137,8 @@ class History:
                 if step.secret:
                     name, content_type, data = step.secret
                     self.encoded_secrets.setdefault(name, (content_type, data))
+                if step.value:
+                    self.value_rows[step.key] = number
                 if step.is_unreadable:
                     self.unreadable_notes[step.key] = number
                     self.unreadable_since_ms[step.key] = time_ms
@@ -142,6 +146,7 @@ class History:
             case Kind.RESOLUTION:
                 self._add_resolution(number, step)
             case Kind.RETRY:
+                self.last_failure_row = number
                 self._begin_retry(step)
             case _:
                 self.unconfirmed_assignments.clear()

@@ -29,6 +29,7 @@ from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.step_record import Kind
+from tq.model.value_record import ValueWrite
 from tq.protocol.grants import StepLogPage
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped
@@ -41,6 +42,7 @@ from tq.worker.durable.mistakes import warn_history_nearly_full
 from tq.worker.durable.sequencer import Sequencer
 from tq.worker.durable.step_errors import StepErrors, summarize
 from tq.worker.durable.suspension import WaitTracker
+from tq.worker.durable.values import RecordedValues
 from tq.worker.durable.writer import StepWriter, worker_too_old
 
 if TYPE_CHECKING:
@@ -194,6 +196,7 @@ class StepLog:
             self, Matcher(self.history, attempt_history), is_verifying_code=failed_attempt is not None
         )
         self.errors = StepErrors()
+        self.values: RecordedValues | None = None  # Created by the first `Value.set`.
         # This compares the results of concurrent step calls that have the same name and arguments.
         self.ambiguous_calls = AmbiguousCallDetector()
         # The number of step calls so far with each key, which is a hash of the name and the arguments.
@@ -404,6 +407,8 @@ class StepLog:
         with self._lock:
             if self.is_dry_run:
                 return
+            if self.values is not None:
+                self.record_deferred_values()
             # The START row marks the history as that of an `@app.durable_task`.
             if self._is_start_due:
                 self._is_start_due = False
@@ -447,6 +452,24 @@ class StepLog:
         with self._lock:
             self._ended.append([key, has_failed])
 
+    # ---- stored values -------------------------------------------------------------------------------
+
+    def ensure_values(self) -> RecordedValues:
+        """Return the record of the function's ``Value.set`` calls. The caller must hold the lock."""
+        if self.values is None:
+            self.values = RecordedValues(self.history, self._append_value)
+        return self.values
+
+    def record_deferred_values(self) -> None:
+        """Publish the values that the function set during the replay, if the replay has ended."""
+        with self._lock:
+            if self.values is not None and self.values.deferred and not self.is_rerun and self.divergence is None:
+                self.values.record_deferred()
+
+    def _append_value(self, record: bytes, write: ValueWrite) -> int:
+        self.append(record, continues=False, value=list(write))
+        return self.writer.next_unsent_number - 1
+
     # ---- steps that run ------------------------------------------------------------------------------
 
     def begin_step(self, call: Call) -> None:
@@ -458,6 +481,8 @@ class StepLog:
         with self._lock:
             self.check_open()
             self.running[call] = (call.key, call.name, self.now_ms)
+            if self.values is not None:
+                self.record_deferred_values()
             # If a stored result with this name goes unused, the step is later reported as having probably run twice.
             self._started_names.add(call.name)
 
@@ -596,6 +621,8 @@ class StepLog:
         if self.is_durable:
             if keys:
                 self.append(step_record.encode_retry(keys), continues=False)
+            elif self.values is not None:  # The next attempt must know which values this one has set.
+                self.append_if_room(step_record.encode_retry([]))
         elif is_last:
             failures = [error for error in pending if error.is_step and not error.is_cancelled]
             for error in failures[:FAILURE_NOTES_MAX]:

@@ -203,6 +203,8 @@ class WaitTracker:
         Raises ``Stopped`` or a cancellation if the task is now suspended, or its run has ended for another reason.
         """
         step_log, channel = self._step_log, self._step_log.context.channel
+        if step_log.values is not None:
+            step_log.record_deferred_values()
         with self._lock:
             if channel is not None and self.is_only_waiting() and self._should_suspend(channel):
                 # Waiting for limits uses no attempt, so a run without progress must report an ordinary wait instead.

@@ -14,6 +14,7 @@ from tq.errors import StaleFence, TqError, Unsupported
 from tq.model.enums import ReportOutcome
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Snooze, Stopped
+from tq.worker.attempts.value_outbox import too_many_values
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -58,6 +59,15 @@ def limits_need_upgrade() -> NeedsUpgrade:
     """Return the exception that postpones a task until the brokers support named limits."""
     return NeedsUpgrade(
         "this task uses named limits, but the cluster does not support them yet. Upgrade every node. "
+        "`tq cluster-status` shows which nodes are outdated.",
+        seconds=60,
+    )
+
+
+def values_need_upgrade() -> NeedsUpgrade:
+    """Return the exception that postpones a task until the brokers can store its values."""
+    return NeedsUpgrade(
+        "this task sets stored values, but the cluster does not support them yet. Upgrade every node. "
         "`tq cluster-status` shows which nodes are outdated.",
         seconds=60,
     )
@@ -229,5 +239,7 @@ def _find_row_failure(statuses: list[Any]) -> BaseException | None:
                     f"{limits.UNDOS_MAX:,} compensations. In a long loop, restart the task with its current "
                     "state from time to time, as in `poll.continue_as_new(state)`."
                 )
+            if status[0] == ReportOutcome.TOO_MANY_VALUES:
+                return MemoryLost(too_many_values().message)
             return Stopped()  # The lease is stale, so another attempt may be running.
     return None

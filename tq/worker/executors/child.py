@@ -28,6 +28,7 @@ from typing import Any
 
 from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
+from tq.model.value_record import ValueWrite
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, build_error, replace_surrogates
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
@@ -190,6 +191,7 @@ class ChildRunner:
         self.suspend_after_ms = 0
         # Whether the brokers can store step records. The worker sends this with each attempt.
         self.supports_steps = False
+        self.supports_values = False
         self._clock = RealClock()
         self._progress_sender = ProgressSender(pipe.send)
 
@@ -317,6 +319,13 @@ class ChildRunner:
         if done is not None:
             done((time_ms, statuses) if error is None else from_wire(error))
 
+    def set_value(self, context: Context, write: ValueWrite) -> None:
+        """Send a stored value to the worker, which merges the writes."""
+        try:
+            self._pipe.send([pipe_protocol.VALUE, context.fence, *write])
+        except OSError as error:
+            raise BrokerUnavailable(f"cannot send the value to the worker's main process: {error}") from error
+
     def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
         """Send a request about named limits to the worker. ``done`` receives the broker's response or the error."""
         number = next(self._limit_numbers)
@@ -423,7 +432,7 @@ class ChildRunner:
         """Handle the worker's request to run an attempt: build its context, and queue it for the main thread."""
         (
             _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
-            max_attempts, history, granted_limits, self.supports_steps,
+            max_attempts, history, granted_limits, self.supports_steps, self.supports_values,
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
         if handler is None:  # The module registered different handlers in this process.

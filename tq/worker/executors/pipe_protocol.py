@@ -2,8 +2,8 @@
 
 From the worker to the child:
 - ``[RUN, id, type, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content type, inputs, order
-  key, max attempts, step history, limits, supports steps]`` starts an attempt. The deadline, checkpoint, inputs, order
-  key, step history and limits may be null.
+  key, max attempts, step history, limits, supports steps, supports values]`` starts an attempt. The deadline,
+  checkpoint, inputs, order key, step history and limits may be null.
 - ``[STOP, is lease lost]`` stops the running handler.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
@@ -17,6 +17,7 @@ From the child to the worker:
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
 - ``[APPEND_STEPS, fence, number, rows]``
 - ``[LIMITS, fence, number, is acquire, ...]`` acquires or settles named limits.
+- ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
@@ -44,6 +45,7 @@ PAGE: Final = 7
 APPEND_STEPS: Final = 8
 RUNNING_STEPS: Final = 9
 LIMITS: Final = 10
+VALUE: Final = 12
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

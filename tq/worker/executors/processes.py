@@ -39,6 +39,7 @@ import trio
 from tq import portability
 from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
 from tq.model.enums import UNSTARTED
+from tq.model.value_record import ValueWrite
 from tq.model.views import AttemptError
 from tq.observability import log_setup
 from tq.protocol.outcomes import AttemptOutcome, build_failure
@@ -422,6 +423,9 @@ class ProcessExecutor:
                 self._relay_step_write(attempt, child, fence, number, rows)
             elif kind == pipe_protocol.LIMITS:
                 _relay_limit_request(attempt, child, fence, *fields)
+            elif kind == pipe_protocol.VALUE:
+                if fence == attempt.fence and attempt.context.channel is not None:
+                    attempt.context.channel.set_value(attempt.context, ValueWrite._make(fields))
             elif kind == pipe_protocol.CHECKPOINT:
                 number, data = fields
                 reply = partial(_send_checkpoint_reply, child, number)
@@ -709,6 +713,7 @@ def _pack_run_frame(attempt: RunningAttempt) -> bytes:
             context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
             None if context.step_log is None else context.step_log.grant_fields, None if context.charges is None else context.charges.grant_field,
             context.channel is None or context.channel.supports_steps,
+            context.channel is None or context.channel.supports_values,
         ]
     )  # fmt: skip
 

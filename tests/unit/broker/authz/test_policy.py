@@ -73,6 +73,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
     m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))],
     m.Signal: [(AN_ID, to, "pay", "", b"") for to in (HIDDEN, THEIR_DEAD, "only one", task(9, queue="salaries", unique=("key", 1)))],
+    m.GetValues: [(HIDDEN,), (THEIR_DEAD, "stage", 0, 1000)],
     m.PeekSignal: [(HIDDEN, "pay")],
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],

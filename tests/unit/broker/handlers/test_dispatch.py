@@ -41,6 +41,7 @@ REQUESTS = {
     m.Progress: (SESSION, [[task_id(1), 1, 0.5, None, None]]),
     m.Checkpoint: (SESSION, [[task_id(1), 1, 1, b"data"]]),
     m.Remember: (SESSION, [[task_id(1), 1, 0, b"row", None, False]]),
+    m.GetValues: (task_id(1),),
     m.GetSteps: (task_id(1),),
     m.Signal: (bytes(16), task(8, unique=("key", 1)), "pay", "text/plain", b"yes"),
     m.PeekSignal: (task_id(1), "pay"),

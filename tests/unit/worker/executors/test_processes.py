@@ -89,6 +89,7 @@ class FakeChannel:
     """A channel that acknowledges checkpoints immediately."""
 
     supports_steps = True
+    supports_values = True
 
     def __init__(self, error: TqError | None = None) -> None:
         self.saves: list[tuple[int, bytes | None]] = []

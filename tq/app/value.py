@@ -1,0 +1,179 @@
+"""Stored values: named, typed state that a task sets, and that anyone can read or follow without a worker."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, Generic, TypeVar
+
+from tq.app.durable.context import context_outside_step
+from tq.app.durable.set_value import set_value
+from tq.app.effects import Effects, arun_effects, client_call, run_effects
+from tq.app.handle import TaskHandle
+from tq.app.interfaces import AppInterface
+from tq.app.serialization.codecs import Codec, JsonCodec
+from tq.app.serialization.custom_codecs import guarded
+from tq.client.ids import TaskId, to_bytes
+from tq.client.operations.values import TaskValues, check_value_name, check_value_size
+from tq.client.sync_client import Client
+from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
+from tq.worker.context import CURRENT
+
+T = TypeVar("T")
+
+
+class Value(Generic[T]):
+    """A named value of type ``T`` that each task can set, and that the cluster stores until the task is purged.
+
+    Declare it with ``App.value``. A task's values survive retries, continue-as-new and the task's end. You can read
+    them while the task is running, suspended or finished, and reading needs no worker.
+
+    Attributes:
+        name: The value's name, which the CLI, the web UI and the HTTP and gRPC APIs show.
+        hint: The value's type.
+        app: The app that declared the value.
+    """
+
+    def __init__(self, app: AppInterface, name: str, hint: Any) -> None:
+        self.app = app
+        self.name = check_value_name(name)
+        self.hint = hint
+        if isinstance(app.codec, JsonCodec):
+            try:
+                app.codec.check(hint, "the value", may_be_unknown=True)
+            except InvalidRequest as error:
+                raise ConfigError(f"value {name}: {error.message}") from error
+
+    def __repr__(self) -> str:
+        return f"<Value {self.name}>"
+
+    def set(self, value: T) -> None:
+        """Set this value for the current task. Do not ``await`` the call, which does not wait for the broker.
+
+        The value is stored before the task's outcome. Outside a worker, the value is only validated.
+
+        In the function of an ``@app.durable_task``, each call adds a record to the step history, and a replay of that
+        call publishes nothing. Inside a step or in a plain task, the call adds no record, rapid calls are merged, and
+        code that runs again publishes again.
+
+        Args:
+            value: The new value, at most 16 KiB when serialized by the task's codec.
+
+        Raises:
+            InvalidRequest: ``value`` does not have the declared type, or the task already has 16 other values.
+            PayloadTooLarge: The value exceeds 16 KiB.
+        """
+        context = CURRENT.get(None)
+        codec: Codec = (context and context.codec) or self.app.codec
+        try:
+            if isinstance(codec, JsonCodec) and self.hint is not Any and (value is None or isinstance(value, bytes)):
+                # The default codec passes these through without validating them, unless they are in a list.
+                codec.encode([value], list[self.hint])  # type: ignore[name-defined]  # The type is computed.
+            content_type, data = guarded(codec).encode(value, self.hint)
+        except InvalidRequest as error:
+            reason = error.detail.get("why") if value is None or isinstance(value, bytes) else None
+            raise InvalidRequest(
+                f"cannot set the value {self.name!r}: {reason or error.message}", detail=error.detail
+            ) from error
+        check_value_size(self.name, data)
+        if context is not None and context.channel is not None:
+            set_value(context, self.name, value, self.hint, content_type, data)
+
+    def get(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:
+        """Return a task's current value. In a coroutine, use ``aget``.
+
+        Args:
+            task: The task's handle or ID.
+            timeout: How long to wait for the task to set the value for the first time, in seconds. None means no limit.
+
+        Raises:
+            WaitTimeout: The task has not set the value yet.
+            InvalidState: The task has finished without setting the value, or a durable task made this call outside a
+                step.
+            NotFound: The task does not exist, or was purged.
+            InvalidRequest: The stored value does not have the declared type.
+        """
+        return run_effects(self._get(task, timeout))
+
+    async def aget(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:
+        """Return a task's current value, from a coroutine. See ``get``."""
+        return await arun_effects(self._get(task, timeout))
+
+    def watch(self, task: TaskHandle[Any] | TaskId) -> ValueWatch[T]:
+        """Return an iterable of a task's current value and its later ones, for ``for`` or ``async for``.
+
+        Values that are replaced quickly can be skipped, but the last one never is. The iteration ends when the task has
+        finished, whatever its outcome. It continues through retries and failovers, and never returns to an older value.
+
+        Args:
+            task: The task's handle or ID.
+
+        Raises:
+            NotFound: During the iteration, if the task does not exist or was purged.
+            InvalidState: During the iteration, if a durable task iterates outside a step.
+        """
+        return ValueWatch(self, _id_of(task))
+
+    def _get(self, task: TaskHandle[Any] | TaskId, timeout: float | None) -> Effects[T]:
+        seen = yield from _fetch(self, _id_of(task), 0, timeout)
+        if self.name in seen.values:
+            return _decode(self, seen)
+        if seen.ended:
+            raise InvalidState(
+                f"task {seen.id} is {seen.state}, and never set the value {self.name!r}", detail={"state": seen.state}
+            )
+        raise WaitTimeout(
+            f"task {seen.id} is {seen.state}, and has not set the value {self.name!r} yet. To wait for it, pass "
+            f"{'a longer' if timeout else 'a'} `timeout`.",
+            detail={"state": seen.state},
+        )
+
+
+class ValueWatch(Generic[T]):
+    """The successive values of one task, for ``for`` or ``async for``. ``Value.watch`` returns it."""
+
+    def __init__(self, value: Value[T], id: bytes) -> None:
+        self._value = value
+        self._id = id
+
+    def __iter__(self) -> Iterator[T]:
+        version = 0
+        while True:
+            seen = run_effects(_fetch(self._value, self._id, version, None))
+            if seen.version > version:
+                version = seen.version
+                yield _decode(self._value, seen)
+            if seen.ended:
+                return
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        version = 0
+        while True:
+            seen = await arun_effects(_fetch(self._value, self._id, version, None))
+            if seen.version > version:
+                version = seen.version
+                yield _decode(self._value, seen)
+            if seen.ended:
+                return
+
+
+def _id_of(task: TaskHandle[Any] | TaskId) -> bytes:
+    return to_bytes("task", task.id if isinstance(task, TaskHandle) else task)
+
+
+def _fetch(value: Value[Any], id: bytes, after: int, wait_s: float | None) -> Effects[TaskValues]:
+    context = context_outside_step()
+    if context is not None and context.step_log is not None and context.step_log.is_durable:
+        raise InvalidState(
+            f"cannot read the value {value.name!r} in the function of a durable task, because a replay could read "
+            "another value. Read it inside a step."
+        )
+    seen: TaskValues = yield client_call(value.app, Client.task_values, id, name=value.name, after=after, wait=wait_s)
+    return seen
+
+
+def _decode(value: Value[T], seen: TaskValues) -> T:
+    """Decode a value with the codec of the task that set it."""
+    task, stored = value.app.tasks.get(seen.type), seen.values[value.name]
+    codec = value.app.codec if task is None else task.definition.codec
+    decoded: T = guarded(codec).decode(stored.data, stored.content_type, value.hint)
+    return decoded
