@@ -507,7 +507,7 @@ MUTANTS = (
         "a refilled rate limit wakes no claim",
         (
             "statemachine/limits/key_limits.py",
-            "            _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))\n",
+            "            set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))\n",
             "            pass\n",
         ),
     ),
