@@ -107,11 +107,12 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
         lanes, aging_lanes = gated.lanes, gated.aging_lanes
     # The cache remembers each lane's first task, to decide whether one has waited so long that it must go first.
     response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(aging_lanes)
-    batch_rows = max_count  # Later batches are small, because each grant may change which task is next.
+    # Later batches are small, because each grant may change which task is next.
+    batch_rows = max_count if gated is None or not gated.has_open_lanes else _SMALL_BATCH_ROWS
     while (remaining := max_count - len(response.grants)) and _grant_batch(
         ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, aging_cache, gated
     ):
-        batch_rows = _SMALL_BATCH_ROWS
+        batch_rows = _SMALL_BATCH_ROWS if gated is None else gated.next_selection_rows(len(response.grants))
     return response.grants
 
 

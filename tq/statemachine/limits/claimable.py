@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from tq import limits
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
 from tq.statemachine.tasks.task import Task
+
+_SELECTION_ROWS_MIN: Final = 8
+_SELECTION_GROWTH: Final = 4
 
 
 class ClaimableLanes:
@@ -28,8 +33,19 @@ class ClaimableLanes:
         if ctx.queue_settings.wait_max_ms:
             self._gated.update([lane.number for lane in gates.open_lanes(queues, bases, has_head_starts=False)])
             self.aging_lanes = bases | self._gated
+        self.has_open_lanes = bool(self._gated)
         self.aged_id: bytes | None = None
         self._blocked_count = 0
+        self._granted_count = 0
+
+    def next_selection_rows(self, granted_count: int) -> int:
+        """Return how many tasks the claim selects next, now that it has granted ``granted_count`` in total.
+
+        A task with named limits can end a selection early, which wastes the rest. Selections therefore start small,
+        and grow with the grants of the last one, so that one such task does not slow down many ordinary ones.
+        """
+        last_count, self._granted_count = granted_count - self._granted_count, granted_count
+        return max(_SELECTION_ROWS_MIN, _SELECTION_GROWTH * last_count)
 
     def admit(self, task: Task, lane_key: bytes, position: bytes) -> bool:
         """Return whether a selected task with named limits may start. If not, the claim does not select it again."""

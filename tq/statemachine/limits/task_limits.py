@@ -24,7 +24,11 @@ from tq.store.tables import Table
 
 
 def check_lanes(ctx: ApplyContext, spec: Spec) -> InvalidRequest | None:
-    """Reject a submission that would add a gated lane when there are too many. A claim may have to check each one."""
+    """Reject a submission that would add a gated lane when there are too many. A claim may have to check each one.
+
+    This stops a steady growth, such as a name per tenant, but is not a strict bound. An accepted task always gets its
+    lane, also if it becomes pending later or waits for a step, because blocking it could deadlock its workflow.
+    """
     lanes = ctx.named_limits.lanes.by_signature
     signature = signature_of(ctx.queues.numbers.get(spec.queue, -1), ctx.types.numbers.get(spec.type, -1), spec.limits)
     if len(lanes) < limits.GATED_LANES_MAX or signature in lanes:

@@ -361,12 +361,24 @@ def test_rejected_changes_write_nothing():
     assert d.digest() == digest
 
 
-def test_number_of_lanes_is_bounded(monkeypatch):
+def test_too_many_lanes_reject_new_submissions_but_not_accepted_tasks(monkeypatch):
     monkeypatch.setattr(limits, "GATED_LANES_MAX", 1)
     d = LimitDriver()
+    d.submit(4, limits=(use("later"),), delay_ms=1_000)
     d.add([1], use())
     assert d.submit(2, limits=(use(key=None, cost=5),)) == [0]
     assert d.submit(3, limits=(use("db"),)) != [0]
+    d.wait(1_000)
+    assert d.start() == [1, 2, 4]
+
+
+def test_one_claim_keeps_the_order_of_limited_and_ordinary_tasks():
+    d = LimitDriver(api=ONE_SLOT)
+    d.add([1, 2], use(key="a"))
+    d.submit(*range(3, 60))
+    d.add([60, 61], use(key="b"))
+    d.submit(*range(62, 200))
+    assert d.start(150) == [n for n in range(1, 153) if n not in (2, 61)]
 
 
 def test_every_command_that_carries_a_task_with_limits_declares_their_format():
