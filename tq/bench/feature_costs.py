@@ -25,8 +25,6 @@ CHAIN_LENGTH: Final = 10
 SCHEDULES: Final = 200
 SCHEDULES_SECONDS: Final = 5.0
 SLOTS: Final = 500
-POLL_SECONDS: Final = 0.05  # More frequent polling would distort the result.
-FINISH_SECONDS_MAX: Final = 300.0
 _PAYLOAD: Final = b"x" * 100
 
 Submit = Callable[[Client, int], None]
@@ -102,7 +100,9 @@ def _measure_cost_us(cluster: BenchCluster, submit: Submit, count: int) -> float
     """Submit ``count`` tasks, wait for them to finish, and return the broker's CPU microseconds per task."""
     used_s = host_info.read_cpu_seconds(cluster.broker.pid)
     submit(cluster.client, count)
-    _wait(lambda: not any(queue.length or queue.running for queue in cluster.client.queues()))
+    cluster.wait_until(
+        lambda: not any(queue.length or queue.running for queue in cluster.client.queues()), "the tasks did not finish"
+    )
     return (host_info.read_cpu_seconds(cluster.broker.pid) - used_s) * 1e6 / count
 
 
@@ -117,12 +117,3 @@ def _measure_schedule_cost_us(cluster: BenchCluster) -> float:
     if not run_count:
         raise ProcessFailed(f"no schedule ran within {SCHEDULES_SECONDS:g} s")
     return used_s * 1e6 / run_count
-
-
-def _wait(is_finished: Callable[[], bool]) -> None:
-    """Poll until ``is_finished`` returns True. Raises ``ProcessFailed`` on timeout."""
-    deadline_s = time.monotonic() + FINISH_SECONDS_MAX
-    while not is_finished():
-        if time.monotonic() > deadline_s:
-            raise ProcessFailed(f"the tasks did not finish within {FINISH_SECONDS_MAX:g} s")
-        time.sleep(POLL_SECONDS)

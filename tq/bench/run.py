@@ -17,7 +17,7 @@ import attrs
 from tq.bench import host_info, report
 from tq.bench.measurements import Measurement
 from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
-from tq.bench.scenarios import FULL, ONE_NODE_ONLY, QUICK, SCENARIOS, SEPARATE_TABLES, Scale
+from tq.bench.scenarios import FULL, ON_REQUEST_ONLY, ONE_NODE_ONLY, QUICK, SCENARIOS, SEPARATE_TABLES, Scale
 from tq.errors import TqError
 
 ACCESS_VARIABLES = ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")
@@ -34,7 +34,8 @@ def main(arguments: list[str]) -> int:
     interrupt_on_sigterm()
     for variable in ACCESS_VARIABLES:
         os.environ.pop(variable, None)  # These credentials are for the user's cluster, not the benchmark's.
-    names = options.scenarios or [name for name in SCENARIOS if options.nodes == 1 or name not in ONE_NODE_ONLY]
+    skipped = ON_REQUEST_ONLY if options.nodes == 1 else (*ON_REQUEST_ONLY, *ONE_NODE_ONLY)
+    names = options.scenarios or [name for name in SCENARIOS if name not in skipped]
     if "strangers" in names:
         print("warning: the scenario `strangers` is deprecated. Use `flood` instead.", file=sys.stderr)
         names = ["flood" if name == "strangers" else name for name in names]
@@ -119,7 +120,10 @@ def pick_best_round(rounds: Sequence[list[Measurement]]) -> list[Measurement]:
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="tq bench", description=(__doc__ or "").partition("\n\n")[0])
     parser.add_argument(
-        "scenarios", nargs="*", metavar="SCENARIO", help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all)"
+        "scenarios",
+        nargs="*",
+        metavar="SCENARIO",
+        help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all except {' and '.join(ON_REQUEST_ONLY)})",
     )
     parser.add_argument(
         "--output",

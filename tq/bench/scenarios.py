@@ -17,7 +17,7 @@ import attrs
 
 from tq import TaskSpec, limits
 from tq.bench import apply_cost as bench_apply_cost
-from tq.bench import failover, feature_costs, host_info, steady_state
+from tq.bench import failover, feature_costs, flow_control, host_info, many_tenants, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
 from tq.bench.null_listener import NullListener
@@ -46,7 +46,9 @@ BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "flood")
 """Scenarios whose results do not depend on the cluster size."""
-SEPARATE_TABLES = ("features", "steady")
+ON_REQUEST_ONLY = ("limits", "tenants")
+"""Long scenarios, which run only if they are named."""
+SEPARATE_TABLES = ("features", "steady", *ON_REQUEST_ONLY)
 """Scenarios that have their own table in docs/performance.md."""
 APP_TASKS = "tq.bench.app_tasks"
 STEADY_RETENTION = steady_state.Retention(finished_keep_tasks=100_000, tombstone_keep_ms=3_000)
@@ -61,6 +63,7 @@ class Scale:
         work_seconds: The duration of a load with workers (S5, S9, steady).
         retention: The settings that produce the steady state.
         feature_tasks: The number of tasks for each feature.
+        provider_seconds: How long the mock provider is called. Its limits apply per minute.
         kills: How often S7 kills the leader.
     """
 
@@ -73,6 +76,7 @@ class Scale:
     apply_tasks: int = 20_000
     feature_tasks: int = 5_000
     idle_seconds: float = 10.0
+    provider_seconds: float = 180.0
     kills: int = 20
     nodes: int = 1
     retention: steady_state.Retention = STEADY_RETENTION
@@ -85,7 +89,7 @@ class Scale:
 FULL = Scale()
 QUICK = Scale(
     seconds=0.5, work_seconds=1.0, samples=20, backlog_tasks=2_000, memory_backlogs=(0, 1_000), drain_tasks=1_000, apply_tasks=500, feature_tasks=500,
-    idle_seconds=0.5, kills=2, retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
+    idle_seconds=0.5, provider_seconds=2.0, kills=2, retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
 )  # fmt: skip
 
 Scenario = Callable[[Scale], Iterator[Measurement]]
@@ -443,6 +447,22 @@ def measure_features(scale: Scale) -> Iterator[Measurement]:
         yield Measurement("features", label, cost_us, "µs", None, "lower", is_headline=True)
 
 
+def measure_limits(scale: Scale) -> Iterator[Measurement]:
+    """Measure how named limits use a provider's capacity and keep priorities across queues."""
+    yield from flow_control.measure_provider(scale.nodes, scale.provider_seconds)
+    yield from flow_control.measure_priorities(scale.nodes, scale.drain_tasks)
+
+
+def measure_tenants(scale: Scale) -> Iterator[Measurement]:
+    """Measure the cost of a million tasks from 100,000 tenants that named limits block."""
+
+    def run_load(cluster: BenchCluster) -> tuple[float, float]:
+        run = run_end_to_end(cluster, attrs.evolve(scale, work_seconds=scale.seconds), NOOP)
+        return run.per_second, run.broker_us
+
+    return many_tenants.measure(scale.nodes, scale.backlog_tasks, scale.seconds, run_load)
+
+
 def measure_idle(scale: Scale) -> Iterator[Measurement]:
     """Measure an idle broker's CPU use, without and with a connected worker."""
     for workers in (0, 1):
@@ -616,4 +636,5 @@ def sum_rates(loads: Sequence[LoadResult]) -> float:
 SCENARIOS: dict[str, Scenario] = {
     "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog, "steady": measure_steady_state,
     "tls": measure_tls, "flood": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
+    "limits": measure_limits, "tenants": measure_tenants,
 }  # fmt: skip

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import attrs
@@ -24,6 +24,8 @@ READY_SECONDS_MAX = 60.0
 OVERTIME_SECONDS = 60.0  # How long a generator may wait for its last responses.
 POLL_SECONDS = 0.005
 WORKERS_READY_SECONDS_MAX = 30.0
+SLOW_POLL_SECONDS = 0.05  # More frequent polling would distort the leader's CPU time.
+FINISH_SECONDS_MAX = 300.0
 
 
 @attrs.frozen
@@ -159,10 +161,12 @@ class BenchCluster:
 
     # ---- workers -----------------------------------------------------------------------------------
 
-    def start_workers(self, count: int, concurrency: int, module: str = HANDLERS) -> None:
-        """Start ``tq worker`` processes and wait until all have connected."""
-        for number in range(count):
-            name = f"worker-{number + 1}"
+    def start_workers(
+        self, count: int, concurrency: int, module: str = HANDLERS, arguments: Sequence[str] = ()
+    ) -> None:
+        """Start ``tq worker`` processes with further ``arguments``, and wait until all have connected."""
+        for _ in range(count):
+            name = f"worker-{len(self.workers) + 1}"
             worker = self.sandbox.worker(
                 self.addresses,
                 module,
@@ -170,6 +174,7 @@ class BenchCluster:
                 str(concurrency),
                 "--name",
                 name,
+                *arguments,
                 name=name,
                 environ=self.environ,
             )
@@ -205,6 +210,14 @@ class BenchCluster:
                 raise ProcessFailed(f"only {completed} of {count} tasks completed within {seconds_max:g} s")
             time.sleep(POLL_SECONDS)
         return time.monotonic()
+
+    def wait_until(self, is_done: Callable[[], bool], failure: str) -> None:
+        """Poll until ``is_done`` returns True. On timeout, raises ``ProcessFailed`` with the message ``failure``."""
+        deadline = time.monotonic() + FINISH_SECONDS_MAX
+        while not is_done():
+            if time.monotonic() > deadline:
+                raise ProcessFailed(f"{failure} within {FINISH_SECONDS_MAX:g} s")
+            time.sleep(SLOW_POLL_SECONDS)
 
     def describe_syncs(self) -> str:
         """Describe the broker's recent disk sync latency."""

@@ -129,7 +129,8 @@ def test_failed_process_is_reported_with_its_log(capsys: pytest.CaptureFixture[s
 
 def test_performance_page_has_the_markers() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
-    assert all(report.has_markers(page, scenario=own) for own in ("", *run.SEPARATE_TABLES))
+    assert all(report.has_markers(page, scenario=own) for own in ("", "features", "steady"))
+    assert all(report.has_markers(page, 3, own) for own in ("", "steady", *run.ON_REQUEST_ONLY))
 
 
 def test_seconds_option_sets_the_load_durations(monkeypatch: pytest.MonkeyPatch) -> None:
