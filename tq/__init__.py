@@ -16,6 +16,7 @@ from tq import _compat
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.as_completed import as_completed
+    from tq.app.batch import BatchTask
     from tq.app.crons import CronOptions
     from tq.app.durable.first import First, first
     from tq.app.durable.history_size import HistorySize, history_size
@@ -124,6 +125,7 @@ __all__ = [
     "Attempt",
     "Backpressure",
     "BatchRefused",
+    "BatchTask",
     "Beat",
     "BoundTask",
     "BrokerUnavailable",
@@ -265,6 +267,7 @@ _NAMES_BY_MODULE = {
     "tq.app.promise": ("Promise", "PromiseOptions"),
     "tq.app.serialization.codecs": ("Codec", "JsonCodec"),
     "tq.app.signal": ("Signal",),
+    "tq.app.batch": ("BatchTask",),
     "tq.app.value": ("Value", "ValueWatch"),
     "tq.app.task": ("AsyncTask", "BoundTask", "Task"),
     "tq.app.workflows.handles": ("GroupHandle", "WorkflowHandle"),

@@ -6,12 +6,14 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tq._compat import renamed_attribute, renamed_parameters, warn_renamed
 from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
+from tq.app.batch import BatchDecorator, BatchDefinition, BatchInvoker, BatchTask, make_rule
 from tq.app.call_limits import CallLimits
 from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
@@ -27,7 +29,7 @@ from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
-from tq.app.task import AsyncTask, BoundTask, Task
+from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
 from tq.app.value import Value
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
@@ -331,6 +333,59 @@ class App(CopiedByReference):
             return self._declare(function, options, is_durable=True)
         return lambda function: self._declare(function, options, is_durable=True)
 
+    def batch_task(
+        self, function: None = None, /, *, size: int = 100, wait: float | timedelta = 1, **options: Unpack[TaskOptions]
+    ) -> BatchDecorator:
+        """Return a decorator that registers a batch task: a function that receives the items of many submissions.
+
+        Callers submit one item at a time. Each item is a task with its own ID, result and attempts. The function has
+        one parameter, a list of items. It returns a list with one value or exception per item, or None.
+
+        An exception in the list fails only its item. If the function raises, every item uses an attempt. If that would
+        make an item dead, or the batch crashes, the item runs again in a batch of half the size instead.
+
+        Args:
+            function: Not accepted. Write ``@app.batch_task()`` with parentheses.
+            size: The maximum number of items in a batch, from 1 to 1,000.
+            wait: How long an item may wait for its batch to fill, in seconds.
+            **options: The options of ``App.task``, which apply to each item. ``order_key``, ``concurrency_key``,
+                ``rate_key`` and limits with ``per`` are rejected. A limit is charged once per batch, or for each item
+                if it has a ``cost``.
+
+        Raises:
+            ConfigError: The name is already in use, or the function's parameters or types do not suit a batch task.
+            InvalidRequest: An option has an invalid value.
+            TypeError: An option name is unknown, or the parentheses are missing.
+
+        Example:
+            ```python
+            @app.batch_task(size=64, wait=2)
+            def embed(texts: list[str]) -> list[list[float] | Exception]:
+                return model.embed(texts)
+
+            vector = embed.submit("Hello").result(timeout=60)
+            ```
+        """
+        if function is not None:
+            raise TypeError(
+                "`@app.batch_task` needs parentheses and keywords, as in `@app.batch_task(size=64, wait=2)`"
+            )
+        check_names("@app.batch_task()", options, DECLARATION_OPTIONS | {"size", "wait"})
+        return lambda function: self._declare_batch(function, options, size, wait)
+
+    def _declare_batch(self, function: Callable[..., Any], options: Mapping[str, Any], size: Any, wait: Any) -> Any:
+        definition = self._define(function, options, BatchDefinition)
+        submission_options = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
+        task: Any = BatchTask(self, definition, submission_options)
+        task.check()
+        definition.check_declared()
+        rule = make_rule(task, size, wait)
+        invoker = BatchInvoker(definition, self, None, is_durable=False, limits=task.call_limits)
+        self._register(definition, invoker.arun if definition.is_async else invoker.run, options)
+        self._handlers.mark_batch(definition.name, rule)
+        self._tasks[definition.name] = task
+        return task
+
     def _declare(
         self, function: Callable[..., Any], options: Mapping[str, Any], *, is_durable: bool = False
     ) -> Task[..., Any] | AsyncTask[..., Any]:
@@ -348,7 +403,9 @@ class App(CopiedByReference):
         self._tasks[definition.name] = task
         return task
 
-    def _define(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Definition:
+    def _define(
+        self, function: Callable[..., Any], options: Mapping[str, Any], kind: type[Definition] = Definition
+    ) -> Definition:
         """Return the definition of a task or hook. Raises ``ConfigError`` if the function cannot be one."""
         if isinstance(function, staticmethod):
             function = function.__func__
@@ -358,7 +415,7 @@ class App(CopiedByReference):
             raise ConfigError(
                 f"cannot register task {name!r}: a promise already has this name. Give the task a different `name=`."
             )
-        return Definition(name, function, options.get("codec") or self.codec)
+        return kind(name, function, options.get("codec") or self.codec)
 
     def _register(self, definition: Definition, handler: Callable[..., Any], options: Mapping[str, Any]) -> None:
         """Register the worker's handler for a task or hook, and the limits that it uses."""
@@ -377,7 +434,7 @@ class App(CopiedByReference):
 
     def on_finished(
         self,
-        task: Task[..., R] | AsyncTask[..., R],
+        task: ModuleLevelTask[..., R],
         /,
         *,
         queue: str,
@@ -417,7 +474,7 @@ class App(CopiedByReference):
                 f"a hook cannot have `{unsupported[0]}=`, because hooks have their own order key and must never be "
                 "dropped. Remove the option. To limit hooks, use `limits=`."
             )
-        if not isinstance(task, (Task, AsyncTask)) or task.app is not self:
+        if not isinstance(task, ModuleLevelTask) or task.app is not self:
             raise ConfigError(
                 f"cannot watch {task!r}: it is not a task of this app. Pass a function that is decorated with "
                 "`@app.task` or `@app.durable_task`. A hook cannot have a hook."

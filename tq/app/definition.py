@@ -64,7 +64,10 @@ class Definition:
 
     @cached_property
     def _hints(self) -> tuple[Hints, Any]:
-        """The parameter types and the result type, resolved on first use.
+        return self.resolve_hints()
+
+    def resolve_hints(self) -> tuple[Hints, Any]:
+        """Return the parameter types and the result type.
 
         A function that returns a ``Workflow[T]`` finishes with that workflow's result, so its result type is ``T``.
         """
@@ -110,8 +113,10 @@ class Definition:
         This runs when the task is declared. A type hint may then name a class that the module defines further down, so
         undefined names are allowed. ``check`` rejects them when a worker starts.
         """
-        hints, result = resolve_hints(self.function, self.resources)
-        self._check(hints, _final_result_hint(result), allow_unresolved=True)
+        self._check(*self.resolve_hints(), allow_unresolved=True)
+
+    def check_options(self, options: Mapping[str, Any]) -> None:
+        """Raise ``InvalidRequest`` for a submission option that this kind of function cannot have."""
 
     def check(self) -> None:
         """Raise ``ConfigError`` if the arguments or the result can never be serialized.

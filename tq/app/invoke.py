@@ -142,7 +142,7 @@ class TaskInvoker:
             raise BadArguments(error) from error
         args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
         if self._limits is not None:
-            _require_limits(self._limits, context, args, kwargs)
+            require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         context.function_branch = current_branch_id()
@@ -213,7 +213,7 @@ class TaskInvoker:
             raise BadArguments(error) from error
         args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
         if self._limits is not None:
-            _require_limits(self._limits, context, args, kwargs)
+            require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         # A compensation task can read the result of the step that it undoes. Fetch that step now, because fetching it
@@ -352,7 +352,7 @@ class TaskInvoker:
             ) from error
 
 
-def _require_limits(limits: CallLimits, context: Context, args: list[Any], kwargs: dict[str, Any]) -> None:
+def require_limits(limits: CallLimits, context: Context, args: list[Any], kwargs: dict[str, Any]) -> None:
     """Raise ``LimitsMissing`` if the task was submitted without some of the limits that its code declares.
 
     The submitter may be an HTTP client or an older version of the app, or it may not have known all arguments.

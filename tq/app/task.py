@@ -76,6 +76,7 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
         if "limits" in options and options["limits"] is not None:
             self.call_limits = CallLimits(f"task {definition.name}", options["limits"], definition.parameters)
             self.call_limits.check_functions()
+        definition.check_options(options)
         # The cached template of `submit_many`, with its content type.
         self._template: tuple[str, SpecTemplate] | None = None
 
@@ -426,12 +427,27 @@ def _with_options(task: BoundTask[P, R], changed: dict[str, Any], removed: list[
     return BoundTask(task.app, task.definition, {**options, **changed})
 
 
-class _DeclaredTask(BoundTask[P, R]):
-    """The base class of the objects that ``@app.task`` leaves in a module under the function's name."""
+class ModuleLevelTask(BoundTask[P, R]):
+    """The base class of the objects that an app's decorators leave in a module under the function's name."""
 
     __qualname__: str
     import_name = ""
     stands_as = renamed_attribute("stands_as", "import_name")
+
+    def __reduce__(self) -> str:
+        """Pickle the task as a reference to its module-level name, like a function.
+
+        Pickle looks up the returned name in the module ``__module__``. The name is kept in the attribute
+        ``import_name``, so that the next search starts with it.
+        """
+        self.__module__, self.import_name = find_import_path(
+            self, (self.__module__, self.import_name or self.__qualname__)
+        )
+        return self.import_name
+
+
+class _DeclaredTask(ModuleLevelTask[P, R]):
+    """The base class of ``Task`` and ``AsyncTask``."""
 
     def continue_as_new(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """End the current run of this task, and run it again with these arguments and an empty step history.
@@ -460,17 +476,6 @@ class _DeclaredTask(BoundTask[P, R]):
             ```
         """
         continue_as_new(self.definition, args, kwargs)
-
-    def __reduce__(self) -> str:
-        """Pickle the task as a reference to its module-level name, like a function.
-
-        Pickle looks up the returned name in the module ``__module__``. The name is kept in the attribute
-        ``import_name``, so that the next search starts with it.
-        """
-        self.__module__, self.import_name = find_import_path(
-            self, (self.__module__, self.import_name or self.__qualname__)
-        )
-        return self.import_name
 
 
 class Task(_DeclaredTask[P, R]):

@@ -58,11 +58,11 @@ class Outcome(enum.IntEnum):
     COMPLETE = 0
     """Body: ``[content_type, result]``."""
     FAIL = 1
-    """Body: ``[[type, message, traceback], permanent, retry_after_ms | None, unmet?, facts?]``.
+    """Body: ``[[type, message, traceback], permanent, retry_after_ms | None, unmet?, facts?, shared?]``.
 
     If ``unmet`` is True, the failure is permanent until the tasks that this one awaited are retried too. If it is
     False, the failure is permanent until the code is fixed. It may be None only if ``facts``, a ``FailureFacts``,
-    follows.
+    follows. ``shared`` means that the task's whole batch failed.
     """
     RELEASE = 2
     """The worker returns the task, and the attempt does not count. Body: None."""

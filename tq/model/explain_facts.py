@@ -18,9 +18,9 @@ IdT = TypeVar("IdT", bytes, str)
 class LimitFacts(TypedDict, Generic[IdT], total=False):
     """The limit that blocks a pending task."""
 
-    name: str  # order_key, concurrency_key, rate_key, named, or the queue's concurrency or rate.
-    value: str | int | None  # The key, the queue's setting, or a named limit's value.
-    most: int | None  # The number of slots that a concurrency key has.
+    name: str  # order_key, concurrency_key, rate_key, named, batch, or the queue's concurrency or rate.
+    value: str | int | None  # The key, the queue's setting, a named limit's value, or a batch's number of items.
+    most: int | None  # The number of slots that a concurrency key has, or the size of a full batch.
     running: int
     held_by: list[IdT]  # Some of the tasks that hold the key.
     rate: str

@@ -20,6 +20,8 @@ GRANT_STEP_LOG: Final = 9
 """An encoded ``protocol.grants.StepLogPage``."""
 GRANT_LIMITS: Final = 10
 """See ``named_limits.GrantedLimits``. The earlier optional fields are None if the task does not need them."""
+GRANT_BATCH: Final = 11
+"""The fence of the first item of the task's batch. A batch of one item does not have this field."""
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0
@@ -35,12 +37,13 @@ STEP_ITEM_UNDO: Final = 4
 COMPLETE_CONTENT_TYPE: Final = 0
 COMPLETE_RESULT: Final = 1
 
-# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?, facts?].
+# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?, facts?, is_shared?].
 FAIL_ERROR: Final = 0
 FAIL_IS_PERMANENT: Final = 1
 FAIL_RETRY_AFTER_MS: Final = 2
 FAIL_IS_UNMET: Final = 3
 FAIL_FACTS: Final = 4
+FAIL_IS_SHARED: Final = 5
 
 # The body of WAIT: [[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?].
 WAIT_AWAITED: Final = 0

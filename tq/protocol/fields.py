@@ -428,15 +428,15 @@ grant = row(
     nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
     nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
     nullable(row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1)),
-    row(limit_uses, limit_uses), optional=4,
+    nullable(row(limit_uses, limit_uses)), integer(), optional=5,
 )  # fmt: skip
 
 
 def grants(field: str) -> Check:
     """Return the validator for an array of grants. A grant assigns one task to a worker.
 
-    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Four optional items can follow:
-    a checkpoint, the results of the task's dependencies, its step history, and its named limits.
+    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Five optional items can follow:
+    a checkpoint, the results of the task's dependencies, its step history, its named limits, and its batch.
 
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
     deadline. ``check_row`` validates all other grants and produces the errors.
@@ -491,7 +491,7 @@ def _outcome_items(item_field: str) -> Check:
     )
     check_failure = row(*failure, flag, optional=1)(f"the failure in {item_field}")
     facts = row(text(REASON_CHARS_MAX), flag)
-    check_failure_with_facts = row(*failure, nullable(flag), facts)(f"the failure in {item_field}")
+    check_failure_with_facts = row(*failure, nullable(flag), facts, flag, optional=1)(f"the failure in {item_field}")
     # The task delegates its result to another task (FOLLOW): that task's ID, and the parameter name for its result.
     check_delegation = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
     wait = row(

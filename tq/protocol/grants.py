@@ -25,6 +25,7 @@ class GrantRow(NamedTuple):
     inputs: list[Any] | None = None  # An `InputsPage`, if the task takes the results of other tasks.
     step_log: list[Any] | None = None  # A `StepLogPage`, if the task has a step history.
     limits: list[Any] | None = None  # A `GrantedLimits`, if the task has named limits.
+    batch: int | None = None  # The fence of the batch's first item, if the task shares a batch with others.
 
 
 class InputsPage(NamedTuple):

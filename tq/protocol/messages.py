@@ -113,6 +113,10 @@ _HOOK_DECLARATION = f.row(
     f.text(limits.NAME_CHARS_MAX, 1), f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX + 1),
     f.array(f.text(64), len(HOOK_STATES)), f.byte_string(limits.HOOK_TASK_BYTES_MAX),
 )  # fmt: skip
+_BATCH_RULE = f.row(
+    f.text(limits.NAME_CHARS_MAX, 1), f.integer(1, limits.BATCH_ITEMS_MAX), f.integer(0, limits.BATCH_WAIT_MS_MAX),
+    f.array(f.limit_name, limits.SHARED_LIMITS_MAX),
+)  # fmt: skip
 StateItems = Annotated[list[Any], f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX)]
 MaybeStateItems = Annotated[list[Any] | None, f.nullable(f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX))]
 Job = Annotated[
@@ -798,7 +802,8 @@ class RegisterWorker(Request):
 
     limits: [name, kind, value] for each named limit that the worker's code declares. Only for brokers with the feature
     ``limits``. If one is rejected, the request fails. hooks: the same for completion hooks and the feature ``hooks``.
-    See ``HookDeclaration`` in tq/model/hooks.py.
+    See ``HookDeclaration`` in tq/model/hooks.py. batches: the same for batch tasks and the feature ``batches``. See
+    tq/model/batches.py.
     """
 
     TYPE = 0x06
@@ -806,7 +811,8 @@ class RegisterWorker(Request):
         WORK, WORKER_ACTION, lambda message: [*message.queues, *[name for name, *_ in message.limits or ()]]
     )
     SERVED_BY = LEADER
-    LATER = 2
+    LATER = 3
+    LATEST = 1
     rid: Rid
     session: Id
     name: Name
@@ -815,6 +821,7 @@ class RegisterWorker(Request):
     info: Filter = attrs.field(factory=dict)
     limits: Annotated[list[list[Any]] | None, f.nullable(_LIMIT_DECLARATIONS)] = None
     hooks: Annotated[list[list[Any]] | None, f.nullable(f.array(_HOOK_DECLARATION, limits.SESSION_TYPES_MAX))] = None
+    batches: Annotated[list[list[Any]] | None, f.nullable(f.array(_BATCH_RULE, limits.SESSION_TYPES_MAX))] = None
 
 
 @attrs.frozen

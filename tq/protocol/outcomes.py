@@ -10,7 +10,7 @@ from tq.errors import PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
 from tq.model.failure_facts import FailureFacts
-from tq.model.positions import COMPLETE_RESULT, FAIL_FACTS, WAIT_AWAITED, WAIT_OTHER_CHILDREN
+from tq.model.positions import COMPLETE_RESULT, FAIL_FACTS, FAIL_IS_SHARED, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 from tq.model.views import AttemptError
 
 ITEM_BYTES: Final = 64  # the size of an item without its body
@@ -52,17 +52,23 @@ class FailureBody(NamedTuple):
     retry_after_ms: int | None = None
     is_unmet: bool | None = None
     facts: FailureFacts | None = None
+    is_shared: bool = False
 
     @classmethod
     def decode(cls, body: Sequence[Any]) -> FailureBody:
         """Decode the wire form, ignoring any fields that a newer version has appended."""
         error, *others = body[:FAIL_FACTS]
         failure = cls(AttemptError.decode(error), *others)
-        return failure._replace(facts=FailureFacts(*body[FAIL_FACTS])) if len(body) > FAIL_FACTS else failure
+        if len(body) <= FAIL_FACTS:
+            return failure
+        is_shared = len(body) > FAIL_IS_SHARED and body[FAIL_IS_SHARED] is True
+        return failure._replace(facts=FailureFacts(*body[FAIL_FACTS]), is_shared=is_shared)
 
     def encode(self) -> list[Any]:
         """Return the wire form."""
         body = [list(self.error), self.is_permanent, self.retry_after_ms]
+        if self.is_shared:
+            return [*body, self.is_unmet, list(self.facts or FailureFacts()), True]
         if self.facts is not None:
             return [*body, self.is_unmet, list(self.facts)]
         return body if self.is_unmet is None else [*body, self.is_unmet]

@@ -25,6 +25,7 @@ import attrs
 
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
+from tq.model.batches import BatchRule
 from tq.model.enums import STATE_NAMES, Feature
 from tq.statemachine import commands as c
 from tq.statemachine import format_version, key_values, timers
@@ -34,6 +35,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle, values
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
+from tq.statemachine.batches.gather import BatchLanes
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
@@ -174,6 +176,20 @@ class StateMachine:
             return True
         has_gated_lanes = self._named_limits.lanes.by_number and Feature.LIMITS in features
         return any(self.gates().open_lanes(queue_numbers, lanes)) if has_gated_lanes else False
+
+    def batch_rules(self, session_id: bytes) -> dict[str, BatchRule]:
+        """Return the rules of the task types that a session takes in batches."""
+        return self._sessions[session_id].batches if session_id in self._sessions else {}
+
+    def next_batch_ms(self, session_id: bytes, queues: Iterable[str]) -> int | None:
+        """Return the log time from which a session can claim a batch, or None if none of its items is claimable."""
+        session = self._sessions.get(session_id)
+        if session is None:
+            return None
+        numbers = [number for number in map(self.queue_number, queues) if number is not None]
+        lanes = BatchLanes(self._txn, session, self._types, self._ready_index)
+        batches = lanes.next_batches(filter(self.queue_capacity, numbers), self.gates())
+        return min([batch.ready_ms for batch in batches], default=None)
 
     def count_gated(self, queue: int, lane: int) -> int:
         """Estimate how many tasks may start from the gated lanes that share a name, given its ``lane_number``."""
@@ -347,6 +363,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.CronMove: crons.move_next_run,
     c.CronsDeclare: app_declared.declare_schedules,
     c.LimitsDeclare: limit_changes.declare,
+    c.BatchesDeclare: session_lifecycle.declare_batches,
     c.LimitChange: limit_changes.change,
     c.LimitsAcquire: step_requests.acquire,
     c.LimitsSettle: step_requests.settle,

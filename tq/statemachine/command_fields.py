@@ -384,6 +384,15 @@ HookDeclarations = Annotated[
 WatchedQueues = Annotated[
     list[str], list_of(is_string, limits.HOOKS_MAX), f"must be a list of at most {limits.HOOKS_MAX} strings"
 ]
+_is_batch_rule: Final = row_of(
+    is_string, integer_between(1, limits.BATCH_ITEMS_MAX), integer_between(0, limits.BATCH_WAIT_MS_MAX),
+    list_of(_is_limit_name, limits.SHARED_LIMITS_MAX),
+)  # fmt: skip
+BatchRules = Annotated[
+    list[list[Any]],
+    list_of(_is_batch_rule, limits.SESSION_TYPES_MAX),
+    "must be a list of [type, size, wait_ms, limits]",
+]
 Settlements = Annotated[
     list[list[Any]], list_of(_is_settlement, BATCH_MAX), "must be a list of [id, fence, number, used, is_unused, pause]"
 ]

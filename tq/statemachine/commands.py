@@ -47,6 +47,8 @@ HOOKS_FORMAT: Final = 6
 """The format of completion hooks."""
 VALUES_FORMAT: Final = 6
 """The format of stored values."""
+BATCHES_FORMAT: Final = 6
+"""The format of batch tasks."""
 MEMBERSHIP_FORMAT: Final = 4
 """The format that all nodes must support before the cluster's members or their addresses can change."""
 DURABLE_FORMAT: Final = 5
@@ -58,7 +60,7 @@ END_ERRORS_FORMAT: Final = 4
 describe a task that finished without an error from its handler.
 """
 
-FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4, 5: RETENTION_FORMAT}
+FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4, 5: RETENTION_FORMAT, 6: BATCHES_FORMAT}
 """The format that introduced each length of a FAIL outcome's body."""
 FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
 """The format that introduced each length of an encoded filter."""
@@ -127,6 +129,7 @@ class Op(enum.IntEnum):
     LIMIT_CHANGE = 101
     LIMITS_ACQUIRE = 102
     LIMITS_SETTLE = 103
+    BATCHES_DECLARE = 108
     HOOKS_DECLARE = 110
     HOOKS_REMOVE = 111
     NOTES_CHANGE = 60
@@ -1078,6 +1081,16 @@ class LimitsDeclare(Command):
     SINCE = LIMITS_FORMAT
     session: f.Id
     declarations: f.LimitDeclarations
+
+
+@attrs.frozen
+class BatchesDeclare(Command):
+    """Replace the rules by which a session takes batches. The response is None, SessionLost or InvalidRequest."""
+
+    OP = Op.BATCHES_DECLARE
+    SINCE = BATCHES_FORMAT
+    session: f.Id
+    declarations: f.BatchRules
 
 
 @attrs.frozen

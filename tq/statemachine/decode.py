@@ -193,7 +193,7 @@ def _is_failure_tail(optional_fields: list[Any]) -> bool:
     match optional_fields:
         case [] | [bool()]:
             return True
-        case [bool() | None, [str(reason), bool()]]:
+        case [bool() | None, [str(reason), bool()]] | [bool() | None, [str(reason), bool()], bool()]:
             return len(reason) <= REASON_CHARS_MAX
         case _:
             return False

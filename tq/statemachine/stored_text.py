@@ -168,6 +168,9 @@ INVALID_LIMITS: Final = Template(
     "cannot add the limits that the task's code declares to those that it was submitted with: a name is invalid or "
     "repeated, or together they are too many. Submit the task with the limits that its code declares, or with none",
 )
+BATCH_LOST: Final = Template(
+    "batch_lost", "the worker was lost while it ran the task's batch, so the task runs again in a smaller batch"
+)
 CONTINUE_TOO_LARGE: Final = Template(
     "continue_too_large",
     "cannot continue as new: the arguments or headers exceed their size limits. Store large data elsewhere "

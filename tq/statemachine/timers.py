@@ -65,7 +65,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             # A timeout fails the attempt. ``draw`` (random bits) and the timer's position ``fired`` determine the
             # jitter of the retry's backoff.
             if kind == Timer.TIMEOUT:
-                fail(ctx, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, fired)
+                fail(ctx, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, fired, is_shared=True)
             else:
                 _TASK_HANDLERS[kind](ctx, task)
     return len(rows)

@@ -53,6 +53,8 @@ def is_quiescent(runtime: SimRuntime) -> bool:
     broker = runtime.broker(leader)
     if queries.list_unfinished_jobs(broker.txn) or queries.has_workflow_work(broker.txn):
         return False
+    if broker.leadership.claims.batch_waits.has_timer:
+        return False
     settings = broker.replica.applier.machine.settings
     # Timers for cleanup and for cron schedules (`BACKGROUND_TIMERS`) do not count as progress.
     timers = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in BACKGROUND_TIMERS]

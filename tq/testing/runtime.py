@@ -473,7 +473,8 @@ class SimRuntime(SimCluster):
                 wait_ms = min(wait_ms, self._timer_ms - broker.replica.log_time.now_ms())
             deadline_ms = broker.deadlines.wait_ms()
             has_waiting_clients = len(broker.replica.waits) + len(broker.leadership.limit_waits) > 0
-            if deadline_ms is not None and (has_unrenewed_leases or has_waiting_clients):
+            has_filling_batch = broker.leadership.claims.batch_waits.has_timer
+            if deadline_ms is not None and (has_unrenewed_leases or has_waiting_clients or has_filling_batch):
                 wait_ms = min(wait_ms, deadline_ms)
             host.tick_ms = host.wake_ms = self.now_ms + max(1, wait_ms)
 

@@ -330,7 +330,8 @@ class Simulation:
         broker = runtime.broker(leader)
         machine, leases_by_session = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
         return broker.is_idle and not any(
-            worker.could_take(machine) or worker.has_leases(leases_by_session) for worker in self._workers
+            worker.could_take(machine, broker.replica.log_time.now_ms()) or worker.has_leases(leases_by_session)
+            for worker in self._workers
         )
 
     def _is_done(self) -> bool:

@@ -138,8 +138,9 @@ class SyncHandlers:
         if attempt.context.cancelled:
             return STOPPED_OUTCOME
         attempt.context.use_cancel_event(VirtualEvent(self._idle))
-        if attempt.context.channel is not None:  # A request to the broker must run the simulation until it is answered.
-            attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive, self._drive_alone)
+        for context in [each.context for each in (attempt, *attempt.items)]:
+            if context.channel is not None:  # A request to the broker must run the simulation until it is answered.
+                context.channel = DrivingChannel(context.channel, self._drive, self._drive_alone)
         # While a handler waits, the simulation can start another handler on the same stack. ``_stack`` tracks these
         # nested handlers, and ``run_in_new_branch`` keeps each from inheriting the step state of the outer one.
         frame = HandlerFrame(attempt, thread_id)

@@ -6,6 +6,7 @@ Like a real worker, it has one connection for claims and outcomes and another fo
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -29,6 +30,7 @@ from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
 from tq.testing.trio_loop import TrioLoop
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.batch import split_outcome
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.handlers import Handlers
@@ -156,7 +158,7 @@ class Worker:
     @property
     def running(self) -> list[str]:
         """The IDs of the tasks that this worker is running."""
-        return [attempt.context.id for attempt in self.core.attempts.running.values()]
+        return [id for attempt in self.core.attempts.running.values() for id in attempt.context.item_ids]
 
     @property
     def stats(self) -> dict[str, int]:
@@ -243,9 +245,15 @@ class Worker:
             return True
         return self.core.session is not None and not self.core.attempts.running and not self.core.stats().unreported
 
-    def could_take(self, machine: StateMachine) -> bool:
-        """Return whether a task that this worker can run is ready."""
-        return self.is_up and not self._is_frozen and machine.has_ready(self._queues, self._types)
+    def could_take(self, machine: StateMachine, by_ms: float = math.inf) -> bool:
+        """Return whether a task that this worker can run is ready, or a batch will be by the log time ``by_ms``."""
+        if not self.is_up or self._is_frozen:
+            return False
+        session = self.core.session or b""
+        batches = machine.batch_rules(session)
+        ready_ms = machine.next_batch_ms(session, self._queues) if batches else None
+        types = [type_ for type_ in self._types if type_ not in batches]
+        return machine.has_ready(self._queues, types) or (ready_ms is not None and ready_ms <= by_ms)
 
     def has_leases(self, held: Mapping[bytes, int]) -> bool:
         """Return whether the leader has assigned tasks to this worker, even if the worker has not received them yet.
@@ -319,7 +327,8 @@ class Worker:
         attempts = self.core.attempts
         while attempts.to_start:
             attempt = attempts.to_start.pop(0)
-            self._history.record_start(self.name, attempt)
+            for task in attempt.items or [attempt]:
+                self._history.record_start(self.name, task)
             self._runtime.contexts.add(attempt.context)
             if attempt.handler.is_async:
                 self._get_loop(attempt.handler.executor).start(attempt, self._on_finished)
@@ -340,7 +349,8 @@ class Worker:
 
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Record a handler's outcome and pass it to the core, unless ``kill("handled")`` kills the worker first."""
-        self._history.record_outcome(attempt, outcome)
+        for task, own_outcome in split_outcome(attempt, outcome):
+            self._history.record_outcome(task, own_outcome)
         if self._kill_when == "handled":
             self._crash()
         if self.is_up:

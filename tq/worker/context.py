@@ -126,6 +126,11 @@ class Context(AttemptState):
         return str(uuid.UUID(bytes=self.id_bytes))
 
     @property
+    def item_ids(self) -> list[str]:
+        """In a batch task, the task ID of each item, in the order of the function's list. Otherwise only ``id``."""
+        return [self.id]
+
+    @property
     def id_seed(self) -> bytes:
         """The seed from which the IDs of steps and child tasks are derived.
 

@@ -41,6 +41,7 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import failure_facts
+from tq.model.batches import rules_to_wire
 from tq.model.enums import Feature
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
@@ -72,6 +73,7 @@ STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
 LIMITS_FEATURE: Final = "limits"
 HOOKS_FEATURE: Final = "hooks"
+BATCHES_FEATURE: Final = "batches"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
@@ -80,6 +82,7 @@ CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 # Log events that the driver writes as warnings.
 INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
+SINGLE_ITEMS_EVENT: Final = "cluster does not support batches yet, so batch tasks get one item at a time"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
 
 DECLARATION_UNSUPPORTED: Final = (
@@ -387,12 +390,20 @@ class WorkerCore:
         messages.append(
             m.RegisterWorker(
                 self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info,
-                limits=list(settings.declared_limits) or None, hooks=hooks or None,
+                limits=list(settings.declared_limits) or None, hooks=hooks or None, batches=self._batches_to_declare(),
             )
         )  # fmt: skip
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
+
+    def _batches_to_declare(self) -> list[list[Any]] | None:
+        """Return the rules of the batch tasks. An older cluster grants single items, which run as batches of one."""
+        rules = rules_to_wire([(handler.type, handler.batch) for handler in self._handlers if handler.batch])
+        if rules and BATCHES_FEATURE not in self._broker_features:
+            self._log_event(SINGLE_ITEMS_EVENT, {"hint": "upgrade every node, and then restart this worker"})
+            return None
+        return rules or None
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
         """Append the request that closes the worker's session to ``messages``, unless it has already been sent.

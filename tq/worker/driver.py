@@ -26,7 +26,14 @@ from tq.system import Clock, Random
 from tq.worker.attempts.attempt import Executor, RunningAttempt
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
-from tq.worker.core import INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, WORKER_REJECTED_EVENT, WorkerCore, WorkerState
+from tq.worker.core import (
+    INTERNAL_ERROR_EVENT,
+    SINGLE_ITEMS_EVENT,
+    UPDATE_RETRY_EVENT,
+    WORKER_REJECTED_EVENT,
+    WorkerCore,
+    WorkerState,
+)
 from tq.worker.log import get_log
 from tq.worker.session.connection import Connection, connect
 from tq.worker.session.dns import CachingResolver
@@ -42,7 +49,7 @@ WARNING_EVENTS: Final = frozenset({
     "broker rejected an outcome", "could not close the session", "drain timed out, releasing unfinished tasks",
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
-    INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT,
+    INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
     STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
 })  # fmt: skip
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})

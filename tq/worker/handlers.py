@@ -15,6 +15,7 @@ import attrs
 from tq import limits
 from tq._compat import renamed_attribute, renamed_parameters
 from tq.errors import ConfigError
+from tq.model.batches import BatchRule
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
 from tq.worker.process_state.green_threads import reject_green_patches
 from tq.worker.resource_marker import requested_resources
@@ -42,6 +43,7 @@ class Handler:
         resources: The resources to inject, as a mapping from parameter name to resource name.
         reads_pages: Whether it fetches dependency results itself. Otherwise they are all fetched before it starts.
         is_durable: Whether it starts step histories that only brokers from 0.4.0 on can handle.
+        batch: Its rule, if it runs batches. It then finds the payloads in its context, which is a ``BatchContext``.
     """
 
     type: str
@@ -52,6 +54,7 @@ class Handler:
     resources: Mapping[str, str] = attrs.field(factory=dict)
     reads_pages: bool = False
     is_durable: bool = False
+    batch: BatchRule | None = None
 
     gives_up = renamed_attribute("gives_up", "give_up_on")
     asks = renamed_attribute("asks", "resources")
@@ -156,6 +159,10 @@ class Handlers:
     def mark_durable(self, type: str) -> None:
         """Record that the registered handler for this type is that of an ``@app.durable_task``."""
         self.add(attrs.evolve(self._by_type[type], is_durable=True))
+
+    def mark_batch(self, type: str, rule: BatchRule) -> None:
+        """Record that the registered handler for this type is that of an ``@app.batch_task``."""
+        self.add(attrs.evolve(self._by_type[type], batch=rule))
 
     @renamed_parameters(gives_up="give_up_on")
     def handler(

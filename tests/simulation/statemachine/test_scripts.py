@@ -35,6 +35,7 @@ WITHOUT = {
     Op.LIMITS_SETTLE,
     Op.HOOKS_DECLARE,
     Op.HOOKS_REMOVE,
+    Op.BATCHES_DECLARE,
 }
 """The commands that need no script, because they have their own tests."""
 

@@ -82,6 +82,7 @@ EXAMPLES: list[Command] = [
     c.LimitChange("api", "set", "tenant", "rate", "9/s", 0),
     c.LimitsAcquire(id_of(1), 1024, 2, [["api", None, 3]], "ask", True),
     c.LimitsSettle([[id_of(1), 1024, 2, [["api", 7]], False, ["api", None, 500]]]),
+    c.BatchesDeclare(SESSION, [["embed", 64, 2_000, ["api"]]]),
     c.HooksDeclare(SESSION, [["echo", ["default"], ["dead"], b"spec"]]),
     c.HooksRemove("echo", ["default"]),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),

@@ -67,7 +67,7 @@ class WorkerHandlers:
 
     @handles(m.RegisterWorker)
     def register(self, requester: Requester, message: m.RegisterWorker) -> None:
-        """Open a worker session, declare its limits and hooks, and reply with its lease and heartbeat settings."""
+        """Open a worker session, make its declarations, and reply with its lease and heartbeat settings."""
         types, queues = message.types, message.queues
         check_range("types", len(types), 1, limits.SESSION_TYPES_MAX)
         check_range("queues", len(queues), 1, limits.SESSION_QUEUES_MAX)
@@ -435,11 +435,13 @@ def _split_report(txn: ReadTxn, items: list[Any]) -> list[tuple[list[Any], int]]
 
 def _list_declarations(
     requester: Requester, message: m.RegisterWorker
-) -> list[commands.LimitsDeclare | commands.HooksDeclare]:
-    """Return the commands that declare a registering worker's named limits and completion hooks, if it has any."""
-    declarations: list[commands.LimitsDeclare | commands.HooksDeclare] = []
+) -> list[commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare]:
+    """Return the commands that declare a registering worker's named limits, completion hooks and batches."""
+    declarations: list[commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare] = []
     if message.limits:
         declarations.append(commands.LimitsDeclare(message.session, message.limits))
     if message.hooks:
         declarations.append(commands.HooksDeclare(message.session, restrict_declarations(requester, message.hooks)))
+    if message.batches:
+        declarations.append(commands.BatchesDeclare(message.session, message.batches))
     return declarations

@@ -25,6 +25,7 @@ Waking:
 - Tasks that a woken claim leaves behind wake the next claims, so no task stays ready while a claim that could take it
   is parked. This happens if the claim was rejected, its session ended or is at its limit, its reply was full, or it
   took tasks of higher priority.
+- Items of batch types wake a claim only when a batch is ready (``batch_waits.py``).
 - The work per entry depends on what the entry changes, not on the number of parked claims. A claim is woken for one
   queue and type, and only that pair is checked again when the claim is applied.
 
@@ -39,7 +40,7 @@ Ending:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from tq import limits
@@ -48,6 +49,7 @@ from tq.broker.core.histogram import Histogram
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import text_bytes
 from tq.broker.core.requester import Requester
+from tq.broker.leader.batch_waits import BatchWaits
 from tq.broker.leader.lease_holders import LeaseHolders
 from tq.broker.leader.long_poll import ParkedClaim, ParkedClaims, QueueAndType
 from tq.broker.leader.upcoming_tasks import UpcomingTasks
@@ -83,6 +85,7 @@ class ClaimManager:
         propose: Propose,
         confirm_leader: ConfirmLeader,
         lease_holders: LeaseHolders,
+        log_time_ms: Callable[[], int],
     ) -> None:
         """Store the dependencies. ``confirm_leader`` checks with a quorum that this node is still the leader."""
         self._clock = context.clock
@@ -103,6 +106,8 @@ class ClaimManager:
         # An ordered set of the queues and task types for which an applied claim may have left ready tasks behind.
         self._to_recheck: dict[QueueAndType, None] = {}
         self._is_stopped = False
+        self._log_time_ms = log_time_ms
+        self.batch_waits = BatchWaits(context.deadlines, self._batch_delay_ms, self._wake_for_batch)
 
     def claim(
         self,
@@ -148,13 +153,21 @@ class ClaimManager:
         request = ParkedClaim(
             requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms, with_waits
         )  # fmt: skip
+        if batches := self._applier.machine.batch_rules(claim.session):
+            request.batches, request.types = batches, request.types.difference(batches)
         # A session has at most one waiting claim, so an older one gets an empty reply.
         previous_claim = self._parked.get(claim.session)
         if previous_claim is not None:
             self._unpark(previous_claim)
             self._reply(previous_claim, [], self._applier.applied_index)
-        if is_repeated or (
-            self._applier.machine.has_ready(queues, request.types, request.features) and not cannot_take_tasks
+        if (
+            is_repeated
+            or (self._applier.machine.has_ready(queues, request.types, request.features) and not cannot_take_tasks)
+            or (
+                batches
+                and not (isinstance(claim, ClaimAhead) and not claim.slots)
+                and self._batch_delay_ms(request) == 0
+            )
         ):
             self._propose_claim(request)
         elif wait_ms <= 0:
@@ -194,7 +207,10 @@ class ClaimManager:
         for (queue, type_), count in ready.items():
             still_ready = machine.ready_counts.get((queue, type_), 0)
             if still_ready:
-                self._wake((machine.queue_name(queue), machine.lane_name(type_)), min(count, still_ready))
+                queue_and_type = machine.queue_name(queue), machine.lane_name(type_)
+                if self.batch_waits.lines:
+                    self.batch_waits.wake(queue_and_type)
+                self._wake(queue_and_type, min(count, still_ready))
 
     def wake_for_remaining(self) -> None:
         """Offer the ready tasks that the claims in the last log entry did not take to other waiting workers.
@@ -202,6 +218,8 @@ class ClaimManager:
         A claim can leave tasks behind, for example if it took tasks of higher priority. Tasks that an already proposed
         claim may take are not offered again.
         """
+        if self.batch_waits.to_review:
+            self.batch_waits.review()
         if not self._to_recheck:
             return
         to_recheck, self._to_recheck = self._to_recheck, {}
@@ -300,6 +318,15 @@ class ClaimManager:
             count -= max_tasks_taken
         return max(0, count)
 
+    def _wake_for_batch(self, request: ParkedClaim) -> None:
+        self._unpark(request)
+        self._propose_claim(request, has_other_claims=True)
+
+    def _batch_delay_ms(self, request: ParkedClaim) -> int | None:
+        """Return how long it takes until a claim can get a batch, or None if none of its items is claimable."""
+        ready_ms = self._applier.machine.next_batch_ms(request.claim.session, request.queues)
+        return None if ready_ms is None else max(0, ready_ms - self._log_time_ms())
+
     @property
     def _can_prefetch(self) -> bool:
         """Whether the log has the format that supports prefetching."""
@@ -321,6 +348,8 @@ class ClaimManager:
         # Track the claim until it is applied, so that the tasks that it may take are not offered to other claims too.
         request.proposed_count = claim.max_n
         self._proposed.setdefault(claim.session, {})[request] = queue_and_type
+        if request.batches:
+            self.batch_waits.on_proposed(request)
         if queue_and_type is not None:
             self._tasks_being_claimed[queue_and_type] = self._tasks_being_claimed.get(queue_and_type, 0) + claim.max_n
         size = CLAIM_BYTES + text_bytes(claim.queues)
@@ -345,6 +374,8 @@ class ClaimManager:
         queue_and_type = session_claims.pop(request)
         if not session_claims:
             del self._proposed[session]
+        if request.batches:
+            self.batch_waits.remove(request)
         if queue_and_type is None:
             return
         self._to_recheck[queue_and_type] = None
@@ -385,12 +416,16 @@ class ClaimManager:
             return False
         # If tasks are ready but none was granted, the session already holds as many tasks as it may. Proposing the
         # claim again would not help, so the worker gets an empty reply.
+        if request.batches and self._batch_delay_ms(request) == 0:
+            return False
         return not self._applier.machine.has_ready(request.queues, request.types, request.features)
 
     def _park(self, request: ParkedClaim, remaining_ms: int) -> None:
         """Let a claim wait until a matching task is ready, ``remaining_ms`` have passed or its connection closes."""
         self._parked[request.claim.session] = request
         self._parked_index.add(request)
+        if request.batches:
+            self.batch_waits.on_parked(request, self._batch_delay_ms(request))
         request.deadline = self._deadlines.call_later(remaining_ms, lambda: self._on_timeout(request))
         request.requester.on_close[request] = lambda: self._unpark(request)
         self._wake_for_upcoming()
@@ -404,6 +439,8 @@ class ClaimManager:
             return
         del self._parked[session]
         self._parked_index.remove(request)
+        if request.batches:
+            self.batch_waits.remove(request)
         request.requester.on_close.pop(request, None)
         if request.deadline is not None:
             request.deadline.cancel()

@@ -79,7 +79,9 @@ class Leadership:
         self.leader_check = LeaderCheck(context, replica.applier)
         self.leases = leases = LeaseTable(clock, config.leases.lease_ms, config.leases.session_ms)
         self.lease_holders = LeaseHolders(leases, propose, router)
-        self.claims = ClaimManager(context, replica.applier, propose, self.leader_check.confirm, self.lease_holders)
+        self.claims = ClaimManager(
+            context, replica.applier, propose, self.leader_check.confirm, self.lease_holders, log_time.now_ms
+        )
         self.limit_waits = LimitWaits(context, replica.applier, propose)
 
         # Background services.

@@ -10,12 +10,14 @@ types, as the workers of one application do.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
 
 from tq.broker.core.deadlines import Deadline
 from tq.broker.core.requester import Requester
+from tq.model.batches import BatchRule
 from tq.model.enums import Feature
 from tq.statemachine.attempts.feature_queues import parse_name, required_features
 from tq.statemachine.commands import Claim
@@ -23,6 +25,7 @@ from tq.statemachine.commands import Claim
 PAIRS_MAX: Final = 16
 """The maximum number of queue and type combinations for which a claim gets individual wait lists."""
 INTERNED_TYPE_SETS_MAX: Final = 1_000
+_NO_BATCHES: Final[Mapping[str, BatchRule]] = {}
 
 QueueAndType = tuple[str, str]
 """A queue name and a lane name."""
@@ -34,6 +37,7 @@ class ParkedClaim:
 
     Attributes:
         with_waits: Whether the response reports how long each granted task had been ready.
+        batches: The rules of the types that it takes in batches. These are not among ``types``.
         position: The claim's rank among all parked claims, or None if it was never parked. The lowest goes first.
         proposed_count: The maximum number of tasks that it could take when it was last proposed.
     """
@@ -47,6 +51,7 @@ class ParkedClaim:
     deadline_ms: int
     started_ms: int
     with_waits: bool = False
+    batches: Mapping[str, BatchRule] = _NO_BATCHES
     position: int | None = None
     proposed_count: int = 0
     is_abandoned: bool = False

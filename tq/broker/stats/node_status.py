@@ -39,6 +39,7 @@ from tq.model.status import (
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
 from tq.statemachine.commands import (
+    BATCHES_FORMAT,
     DURABLE_FORMAT,
     HOOKS_FORMAT,
     LIMITS_FORMAT,
@@ -127,6 +128,7 @@ class StatusReporter:
             "limits": LIMITS_FORMAT,
             "hooks": HOOKS_FORMAT,
             "values": VALUES_FORMAT,
+            "batches": BATCHES_FORMAT,
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.

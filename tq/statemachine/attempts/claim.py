@@ -11,6 +11,7 @@ claim over several lanes merges them, and reads only lanes that have tasks and t
   the queue has been paused since. A lower ``seq`` gets nothing.
 - A worker may claim more tasks than it has free slots (``claim_ahead``). Such prefetching stops at the first task that
   must not wait at a worker. That task is first in a later claim, so the order is preserved.
+- A batch counts as one task toward ``max_n`` and the free slots (``batches/batch_claim.py``).
 
 Tasks without timers, unique keys or similar options take a fast path, which repacks only the front of each header and
 writes the rows in bulk.
@@ -30,6 +31,9 @@ from tq.model.positions import GRANT_CHECKPOINT, GRANT_LIMITS, GRANT_SPEC
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, priority_aging
 from tq.statemachine.attempts.session_state import Session, read_leases
+from tq.statemachine.batches import batch_claim
+from tq.statemachine.batches.batch_claim import BatchClaim
+from tq.statemachine.batches.gather import Batch
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.durable import step_log
 from tq.statemachine.limits import fairness, key_limits, queue_limits
@@ -92,9 +96,8 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     if command.seq == session.seq:
         return _repeat_last_grants(ctx, session)
     # The tasks that one session may hold, and the leases that one log entry may create, are limited too.
-    max_count = min(
-        command.max_n, limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - ctx.grant_count
-    )
+    lease_capacity = min(limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - ctx.grant_count)
+    max_count = command.max_n if command.max_n < lease_capacity else lease_capacity
     if max_count < 1:
         return []
     queue_numbers = ctx.queues.numbers
@@ -105,14 +108,32 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     if ctx.named_limits.lanes.by_number and Feature.LIMITS in session.features:
         gated = ClaimableLanes(ctx, queues, lanes)
         lanes, aging_lanes = gated.lanes, gated.aging_lanes
+    batches = None
+    if session.batches:
+        batches = BatchClaim(ctx, session)
+        lanes = lanes - batches.batch_lanes(lanes)
+        if gated is not None:
+            gated.lanes = lanes
     # The cache remembers each lane's first task, to decide whether one has waited so long that it must go first.
     response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(aging_lanes)
     # Later batches are small, because each grant may change which task is next.
     batch_rows = max_count if gated is None or not gated.has_open_lanes else _SMALL_BATCH_ROWS
     while (remaining := max_count - len(response.grants)) and _grant_batch(
-        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, aging_cache, gated
+        ctx,
+        session,
+        command.seq,
+        queues,
+        lanes,
+        min(remaining, batch_rows),
+        slots + response.slotless_count,
+        response,
+        aging_cache,
+        gated,
+        batches,
     ):
         batch_rows = _SMALL_BATCH_ROWS if gated is None else gated.next_selection_rows(len(response.grants))
+        if batches is not None:
+            max_count = min(command.max_n + response.slotless_count, lease_capacity)
     return response.grants
 
 
@@ -127,6 +148,7 @@ def _grant_batch(
     response: _ClaimResponse,
     aging_cache: priority_aging.FirstTaskCache,
     gated: ClaimableLanes | None,
+    batches: BatchClaim | None,
 ) -> bool:
     """Select up to ``max_count`` more tasks, lease them to the worker session, and add them to ``response``.
 
@@ -148,7 +170,8 @@ def _grant_batch(
         queue_capacity = {number: ctx.queue_limits.capacity(number, ctx.time_ms) for number in queues}
         queues = [number for number in queues if queue_capacity[number]]
     ranked_queues = ctx.ready_index.find_candidates(queues, lanes)
-    if not ranked_queues:
+    items = None if batches is None else batches.find_first(queues)
+    if not ranked_queues and items is None:
         return False
     aging = priority_aging.AgingDecision(ctx, queues, aging_cache) if settings.wait_max_ms else None
     if aging is not None and aging.has_overdue_task:
@@ -157,17 +180,27 @@ def _grant_batch(
         ready_rows = [aging.aged_row]
         if gated is not None:
             _key, gated.aged_id = aging.aged_row
+        items = None if batches is None else batches.starting_at(aging.aged_row)
+        if items is not None:
+            ready_rows = []
     else:
         ready_rows = _select_rows(ctx, ranked_queues, lanes, max_count, queue_capacity)
+        if items is not None:
+            ready_rows = batch_claim.rows_before(items, ready_rows, queues)
     earlier_grants = len(response.grants)
     slots = max(0, slots - earlier_grants)
-    if settings.limited:
-        ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
-    # With a single queue, the selected rows include every candidate up to the last row's position.
-    last_position = (
-        ready_rows[-1][0][keys.READY_KEY_POSITION] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
-    )
-    is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response, gated)
+    if batches is not None and items is not None and not ready_rows:
+        tasks = batches.load_items(items, queue_capacity, response.count_bytes()) if slots else []
+        ready_rows = items.rows[: len(tasks)]
+        is_limited = _grant_items(ctx, session, seq, items, tasks, response, gated)
+    else:
+        if settings.limited:
+            ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
+        # With a single queue, the selected rows include every candidate up to the last row's position.
+        last_position = (
+            ready_rows[-1][0][keys.READY_KEY_POSITION] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
+        )
+        is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response, gated)
     granted_count = len(response.grants) - earlier_grants
     if settings.limited:
         queue_limits.record_grants(ctx, ready_rows[:granted_count])
@@ -177,7 +210,7 @@ def _grant_batch(
         aging_cache.record_grants(ctx, ready_rows[:granted_count], is_limited=is_limited)
     if settings.fair_ordinals:  # Some queue uses round-robin order by fair key.
         fairness.record_grants(ctx, ready_rows[:granted_count])
-    return is_limited or granted_count == max_count
+    return is_limited or granted_count == max_count or (items is not None and granted_count > 0)
 
 
 # ---- Selecting tasks ----
@@ -275,10 +308,11 @@ def _scan_lane(txn: ReadTxn, lane_key: bytes, after_key: bytes, limit: int) -> l
 class _ClaimResponse:
     """The grants of one claim so far."""
 
-    __slots__ = ("_bytes", "_counted_grants", "grants")
+    __slots__ = ("_bytes", "_counted_grants", "grants", "slotless_count")
 
     def __init__(self) -> None:
         self.grants: list[Grant] = []
+        self.slotless_count = 0  # The grants that share a slot with the first item of their batch.
         self._counted_grants = 0  # How many of the grants `count_bytes` has already measured.
         self._bytes = 0  # The size of those grants.
 
@@ -408,7 +442,6 @@ def _grant_rows(
             break
     if not ids:
         return is_limited
-    ctx.grant_runs.append((session_id, first_fence, ids))
     txn.delete_many(Table.READY, ready_keys)
     txn.put_many(Table.TASKS, header_rows)
     txn.put_many(Table.HELD, lease_rows)
@@ -420,15 +453,49 @@ def _grant_rows(
             ctx.ready_index.remove((header_class.queue, header_class.type), header_class.count)
             add_count(keys.count_state(header_class.queue, _PENDING, header_class.band), -header_class.count)
             add_count(keys.count_state(header_class.queue, _RUNNING, header_class.band), header_class.count)
-    ctx.grant_count += len(ids)
-    session.held_count += len(ids)
+    _count_leases(ctx, session, seq, first_fence, ids)
+    return is_limited
+
+
+def _grant_items(
+    ctx: ApplyContext,
+    session: Session,
+    seq: int,
+    batch: Batch,
+    tasks: list[Task],
+    response: _ClaimResponse,
+    gated: ClaimableLanes | None,
+) -> bool:
+    """Lease the leading items of a batch (``tasks``) to a session. Return whether a limit may have changed READY."""
+    if len(tasks) <= 1:  # An item that runs alone is an ordinary task.
+        return _grant_rows(ctx, session, seq, batch.rows[: len(tasks)], _LAST_POSITION, 1, response, gated)
+    first, (first_key, _id) = tasks[0], batch.rows[0]
+    if gated is not None and first.named and first.named.lane and not gated.admit(first, *_split_ready_key(first_key)):
+        return True
+    first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count
+    batch_claim.join(ctx, tasks, batch.rule, first_fence)
+    ids = [task.id for task in tasks]
+    specs = ctx.txn.get_many(Table.SPECS, ids)
+    for fence, task in enumerate(tasks, first_fence):
+        to_running(ctx, task, session.id, session.name, fence)
+        response.grants.append(_build_grant(ctx, task, specs[task.id]))
+    response.slotless_count += len(ids) - 1
+    _count_leases(ctx, session, seq, first_fence, ids)
+    return False
+
+
+def _count_leases(ctx: ApplyContext, session: Session, seq: int, first_fence: int, ids: list[bytes]) -> None:
+    """Add the leases that a claim has just started, which have consecutive fences, to the session and the entry."""
+    count = len(ids)
+    ctx.grant_runs.append((session.id, first_fence, ids))
+    ctx.grant_count += count
+    session.held_count += count
     # Remember the range of this claim's fencing tokens, so that a repeated claim can find the same tasks.
     if session.seq == seq:
-        session.grant_count += len(ids)
+        session.grant_count += count
     else:
-        session.seq, session.first_fence, session.grant_count = seq, first_fence, len(ids)
-    session.save_last_claim(txn)
-    return is_limited
+        session.seq, session.first_fence, session.grant_count = seq, first_fence, count
+    session.save_last_claim(ctx.txn)
 
 
 def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
@@ -486,14 +553,19 @@ def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _Claim
 def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
     """Build the list that hands a leased task to its worker (see ``results.py`` for the layout).
 
-    Four optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, the current log time
-    and the named limits. Only a task with step records gets the time. Unused trailing fields are omitted.
+    Five optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, the current log time,
+    the named limits and the batch. Only a task with step records gets the time. Unused trailing fields are omitted.
     """
     grant = [
         spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
     checkpoint_data = checkpoint.load(ctx.txn, task)
     task_inputs = inputs.next_attempt_inputs(ctx.txn, task)
+    if task.named is not None and task.named.batch_size:
+        # The first item reports the charge of the whole batch, which the worker can correct.
+        uses = task.named.charged or task.named.own
+        batch_limits = GrantedLimits(uses, ()).to_wire() if uses else None
+        return [*grant, checkpoint_data, task_inputs or None, None, batch_limits, task.named.batch_fence]
     if task.named is not None and (task.named.own or task.named.request):
         log_time_ms = ctx.time_ms if step_log.count_records(ctx.txn, task) else None
         granted = GrantedLimits(task.named.own, task.named.request)

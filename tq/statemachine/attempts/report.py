@@ -19,6 +19,7 @@ from tq.model.enums import FOLLOW, LIMITED, WAIT, EventKind, Outcome, Reason, Re
 from tq.model.positions import (
     FAIL_ERROR,
     FAIL_FACTS,
+    FAIL_IS_SHARED,
     FAIL_RETRY_AFTER_MS,
     ITEM_ID,
     ITEM_OUTCOME,
@@ -254,7 +255,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return result is None or result == cbor.dumps(body)
     row = history.find_report(ctx.txn, task, fence, outcome)
     assert row is not None
-    _kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, *_ = row
+    kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, *_ = row
     is_latest_attempt = task.fence == fence and task.attempt + task.snoozes > 0  # A manual retry resets both counts.
     delay_ms = task.due_ms - reported_ms if is_latest_attempt and task.state is State.SCHEDULED else None
     # The body is the requested delay. A recorded error means that the snooze was counted as a failure.
@@ -270,6 +271,8 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         and truncate_error(unpack_error(reported_error)) != error
     ):
         return False
+    if kind == history.RELEASED:  # The task's batch was halved, so only the error was recorded.
+        return True
     # After a later attempt or a cancellation, the task's reason and due time no longer reflect this failure.
     if not is_latest_attempt or task.state is State.CANCELLED:
         return True
@@ -322,7 +325,7 @@ def _apply_outcome(
     elif outcome is Outcome.FAIL:
         fail(
             ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, item_index, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS],
-            facts=body[FAIL_FACTS] if len(body) > FAIL_FACTS else None,
+            facts=body[FAIL_FACTS] if len(body) > FAIL_FACTS else None, is_shared=True in body[FAIL_IS_SHARED:],
         )  # fmt: skip
     elif outcome is Outcome.SNOOZE:
         _snooze(ctx, task, body, random_bits, item_index)
@@ -436,6 +439,8 @@ def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item
         fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)
         return
     delay_ms = _snooze_delay_ms(task, delay_ms)
+    if task.named is not None and task.named.batch_size:
+        task.named.snooze_ms = delay_ms  # The items return to their positions, as after a pause.
     history.record(ctx, task, history.SNOOZED, Outcome.SNOOZE, None)
     task.attempt -= 1
     emit(ctx, EventKind.SNOOZED, task, delay_ms)

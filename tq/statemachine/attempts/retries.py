@@ -14,6 +14,7 @@ from tq.model.task_spec import Retry
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
+from tq.statemachine.batches import halving
 from tq.statemachine.durable import undo
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
@@ -37,6 +38,7 @@ def fail(
     final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
     facts: list[Any] | None = None,
+    is_shared: bool = False,
 ) -> None:
     """Record a failed attempt, and schedule a retry or finish the task.
 
@@ -49,8 +51,12 @@ def fail(
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
         facts: The ``FailureFacts`` that the worker reported.
+        is_shared: Whether the task's whole batch failed, so that another item may be to blame.
     """
     stored = error.to_stored(ctx.state_format) if isinstance(error, stored_text.BrokerError) else error
+    if is_shared and halving.can_halve(task) and (final_reason or task.attempt >= task.attempts_max):
+        halving.halve(ctx, task, outcome, stored)
+        return
     history.record(ctx, task, history_kind, outcome, stored, facts)
     event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED
     error_type, message, _traceback = stored_text.render_attempt_error(stored, task.timeout_ms, stored_text.hide_all)

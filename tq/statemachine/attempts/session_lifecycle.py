@@ -10,13 +10,23 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq import limits
-from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, SessionLost, TqError
+from tq.model.batches import rules_from_wire
 from tq.model.enums import EventKind, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.report import release
 from tq.statemachine.attempts.session_state import Session, read_leases
-from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
+from tq.statemachine.batches import halving
+from tq.statemachine.commands import (
+    BatchesDeclare,
+    KeySessionOpen,
+    LeasesExpire,
+    SessionClose,
+    SessionDrain,
+    SessionOpen,
+    SessionsEnd,
+)
 from tq.statemachine.durable import undo
 from tq.statemachine.hooks import declarations as hook_declarations
 from tq.statemachine.limits import limit_changes
@@ -62,6 +72,19 @@ def open_session(
     return None
 
 
+def declare_batches(ctx: ApplyContext, command: BatchesDeclare) -> TqError | None:
+    """Store the rules by which a session takes some of its task types in batches."""
+    session = ctx.sessions.get(command.session)
+    if session is None:
+        return SessionLost("cannot declare batches: the worker session has ended. Open a new session")
+    rules = rules_from_wire(command.declarations)
+    if unknown := sorted(rules.keys() - (set(session.types) - session.features)):
+        return InvalidRequest.of("batches", unknown[0], "must be one of the session's task types")
+    session.batches = rules
+    session.save(ctx.txn)
+    return None
+
+
 def close_session(ctx: ApplyContext, command: SessionClose) -> None:
     """End a session at its worker's request, releasing its tasks without counting a crash."""
     _end_session(ctx, command.session, lambda ctx, task: release(ctx, task, None))
@@ -97,6 +120,9 @@ def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
 
 def record_crash(ctx: ApplyContext, task: Task) -> None:
     """End an attempt whose lease was lost. The task is queued again unless it is cancelled or has crashed too often."""
+    if halving.can_halve(task):
+        halving.halve(ctx, task, None, halving.BATCH_LOST.to_stored(ctx.state_format))
+        return
     history.record(ctx, task, history.CRASHED, outcome=None, error=None)
     # A crash counts toward `crashes_max` instead of using up an attempt.
     task.attempt -= 1

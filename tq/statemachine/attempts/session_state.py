@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from typing import Any
+
 from tq import limits
 from tq.model import cbor
+from tq.model.batches import rules_from_wire, rules_to_wire
 from tq.model.enums import FEATURES
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.queues.interning import NameTable
@@ -19,6 +23,7 @@ class Session:
     __slots__ = (
         "_lanes",
         "_lanes_version",
+        "batches",
         "features",
         "first_fence",
         "grant_count",
@@ -33,7 +38,15 @@ class Session:
         "types",
     )  # fmt: skip
 
-    def __init__(self, id: bytes, name: str, types: list[str], queues: list[str], key: str | None = None) -> None:
+    def __init__(
+        self,
+        id: bytes,
+        name: str,
+        types: list[str],
+        queues: list[str],
+        key: str | None = None,
+        batches: Iterable[Sequence[Any]] = (),
+    ) -> None:
         self.id = id
         self.name = name
         # The worker's task types. The list also has the names of the optional features that it supports.
@@ -41,6 +54,7 @@ class Session:
         self.features = FEATURES.intersection(types)
         self.queues = queues
         self.key = key  # The ID of the API key that owns the session, or None.
+        self.batches = rules_from_wire(batches)  # The rules of the types that it takes in batches.
         # A running task's stored header ends with its session and worker name. This is precomputed for speed.
         self.header_suffix = id + name.encode()
         # A worker resends a claim (a request for tasks) if the response is lost. This and the next two fields describe
@@ -64,9 +78,13 @@ class Session:
         return self._lanes
 
     def save(self, txn: Txn) -> None:
-        """Store the session's main row. It ends with the ID of the owning API key, if the session has one."""
-        fields = [self.name, self.types, self.queues]
-        txn.put(Table.SESSIONS, self.id, cbor.dumps(fields if self.key is None else [*fields, self.key]))
+        """Store the session's main row. It ends with the owning API key's ID and the batch rules, if there are any."""
+        fields: list[object] = [self.name, self.types, self.queues]
+        if self.batches:
+            fields += [self.key, rules_to_wire(self.batches.items())]
+        elif self.key is not None:
+            fields.append(self.key)
+        txn.put(Table.SESSIONS, self.id, cbor.dumps(fields))
 
     def save_last_claim(self, txn: Txn) -> None:
         """Store the last claim's number and fencing tokens, so that a repeated claim can return the same grants."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from tq.model.batches import BatchRule
 from tq.model.enums import Feature
 from tq.model.task_spec import parse
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
+from tq.statemachine.batches.gather import gather
 from tq.statemachine.blockers import kinds
-from tq.statemachine.blockers.workers import Workers
+from tq.statemachine.blockers.workers import Workers, find_batch_rules
 from tq.statemachine.limits import key_limit_record, key_limits, queue_capacity
 from tq.statemachine.limits.gated_lanes import read_lanes
 from tq.statemachine.queues import queue_settings
@@ -38,14 +40,32 @@ def find_blockers(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None
     if not isinstance(capacity, int):
         blockers.append(capacity)
     _queue, lane = inputs.queue_and_lane(txn, task)
-    if workers is not None:
-        names = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
-        if (blocker := workers.find_blocker(*names, _features_of(txn, lane))) is not None:
-            return [*blockers, blocker]
+    names = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
+    features = _features_of(txn, lane)
+    if workers is not None and (blocker := workers.find_blocker(*names, features)) is not None:
+        return [*blockers, blocker]
     key_blocker = _find_key_blocker(txn, task, settings, now_ms)
     if key_blocker is not None and not isinstance(key_blocker, kinds.BehindSameKey):
         return [*blockers, key_blocker]
-    return [*blockers, find_limit_wait(txn, task, now_ms) or key_blocker or _count_ahead(txn, task, lane)]
+    wait = find_limit_wait(txn, task, now_ms) or key_blocker
+    if wait is None and workers is not None:
+        filling = _find_filling_batch(txn, task.queue, lane, find_batch_rules(txn, *names, features), now_ms)
+        if filling is not None:
+            return [*blockers, filling]
+    return [*blockers, wait or _count_ahead(txn, task, lane)]
+
+
+def _find_filling_batch(
+    txn: ReadTxn, queue: int, lane: int, rules: set[BatchRule | None], now_ms: int
+) -> kinds.BatchFilling | None:
+    """Return the lane's batch that will be ready first, or None if some worker can claim from the lane now."""
+    if None in rules:
+        return None
+    batches = [gather(txn, keys.READY_PAIR.pack(queue, lane), rule) for rule in sorted(filter(None, rules))]
+    first = min(batches, key=lambda batch: batch.ready_ms, default=None)
+    if first is None or first.ready_ms <= now_ms:
+        return None
+    return kinds.BatchFilling(len(first.rows), first.rule.size, first.ready_ms)
 
 
 def find_limit_wait(txn: ReadTxn, task: Task, now_ms: int) -> kinds.LimitWait | None:

@@ -111,6 +111,18 @@ class LimitWait:
     is_outranked: bool
 
 
+# ---- Batches ----
+
+
+@attrs.frozen
+class BatchFilling:
+    """The task's batch has ``count`` of ``size`` items. It starts when it is full, or at ``ready_ms``."""
+
+    count: int
+    size: int
+    ready_ms: int
+
+
 # ---- Nothing but a free worker slot ----
 
 
@@ -125,4 +137,4 @@ class Queued:
 QueueBlocker = QueuePaused | QueueSlotsFull | QueueRateReached
 WorkerBlocker = NoWorker | WorkersOutdated | WorkersDraining
 KeyBlocker = OrderKeyHeld | KeySlotsFull | KeyRateReached | BehindSameKey
-Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | LimitWait | Queued
+Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | LimitWait | BatchFilling | Queued

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import attrs
 
 from tq.model import cbor
+from tq.model.batches import BatchRule
 from tq.model.enums import Feature
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.blockers.kinds import NoWorker, WorkerBlocker, WorkersDraining, WorkersOutdated
@@ -34,14 +35,7 @@ class Workers:
         """Return why no worker will claim a task that requires ``features``, or None if one will."""
         has_session = False
         draining: list[str] = []
-        queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
-        for key, raw in scan(self._txn, Table.SESSIONS):
-            # Searching the raw bytes avoids decoding most sessions.
-            if key[keys.SESSION_MARK] or type_bytes not in raw or queue_bytes not in raw:
-                continue
-            session = Session(key, *cbor.loads(raw))
-            if queue not in session.queues or type_ not in session.types:
-                continue
+        for session in _read_sessions(self._txn, queue, type_):
             has_session = True
             if not session.features.issuperset(features):
                 continue
@@ -55,3 +49,19 @@ class Workers:
     def _is_draining(self, session: bytes) -> bool:
         is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None
         return is_requested or self._reports_draining(session)
+
+
+def find_batch_rules(txn: ReadTxn, queue: str, type_: str, features: list[Feature]) -> set[BatchRule | None]:
+    """Return the rules of the sessions that can run a task. None stands for a session that takes single tasks."""
+    sessions = _read_sessions(txn, queue, type_)
+    return {session.batches.get(type_) for session in sessions if session.features.issuperset(features)}
+
+
+def _read_sessions(txn: ReadTxn, queue: str, type_: str) -> Iterator[Session]:
+    queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
+    for key, raw in scan(txn, Table.SESSIONS):
+        # Searching the raw bytes avoids decoding most sessions.
+        if not key[keys.SESSION_MARK] and type_bytes in raw and queue_bytes in raw:
+            session = Session(key, *cbor.loads(raw))
+            if queue in session.queues and type_ in session.types:
+                yield session

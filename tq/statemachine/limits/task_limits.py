@@ -117,6 +117,7 @@ def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event)
     """Free the slots of a task whose lease ends with ``event``."""
     charges.end_lease(ctx, task.id)
     named.request, named.step = (), ""
+    named.batch_size = named.batch_fence = 0
     if event is not Event.SNOOZE:
         named.snooze_ms = None
     if event is not Event.RELEASE:
@@ -126,6 +127,7 @@ def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event)
 def on_task_end(named: NamedLimits) -> None:
     """Reset a finished task's named limits, so that a manual retry is charged like a new task."""
     named.charged, named.is_resumed, named.pauses, named.snooze_ms = (), False, 0, None
+    named.batch_max = 0
 
 
 def drop_request(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:

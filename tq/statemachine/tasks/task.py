@@ -243,7 +243,7 @@ _NAMED_SIZES: Final = struct.Struct(">BI")  # The number of keyed IDs that follo
 
 @attrs.define
 class NamedLimits:
-    """The part of a header that describes the task's named limits (``limits/task_limits.py``).
+    """The part of a header that describes the task's named limits (``limits/task_limits.py``) and its batch.
 
     Attributes:
         own: The task's own limits.
@@ -255,6 +255,9 @@ class NamedLimits:
         is_resumed: Whether the next run continues an attempt, whose rates and quotas are already paid.
         pauses: How many pauses the task has started since it last made progress.
         snooze_ms: The task's own delay after a pause, after which it returns to its position.
+        batch_size: The number of items in a running task's batch, or 0 if it runs alone.
+        batch_fence: The fence of that batch's first item.
+        batch_max: The size of the largest batch that the task may join after its batch was halved, or 0.
     """
 
     own: tuple[LimitUse, ...] = ()
@@ -266,6 +269,9 @@ class NamedLimits:
     is_resumed: bool = False
     pauses: int = 0
     snooze_ms: int | None = None
+    batch_size: int = 0
+    batch_fence: int = 0
+    batch_max: int = 0
 
     @property
     def needs(self) -> tuple[LimitUse, ...]:
@@ -274,8 +280,9 @@ class NamedLimits:
 
     def pack(self) -> bytes:
         charged = None if self.charged == self.own else self.charged
+        batch = [self.batch_size, self.batch_fence, self.batch_max] if self.batch_size or self.batch_max else []
         return cbor.dumps(
-            [self.own, charged, self.request, self.step, self.lane, self.wake_ms, self.is_resumed, self.pauses, self.snooze_ms]
+            [self.own, charged, self.request, self.step, self.lane, self.wake_ms, self.is_resumed, self.pauses, self.snooze_ms, *batch]
         )  # fmt: skip
 
     @classmethod

@@ -69,7 +69,18 @@ def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
         return _describe_key(blocker, now_ms, facts)
     if isinstance(blocker, kinds.LimitWait):
         return describe_limit_wait(blocker, now_ms, facts)
+    if isinstance(blocker, kinds.BatchFilling):
+        return _describe_batch(blocker, now_ms, facts)
     return _describe_position(blocker, facts)
+
+
+def _describe_batch(batch: kinds.BatchFilling, now_ms: int, facts: WireFacts) -> str:
+    opens_in_ms = batch.ready_ms - now_ms
+    facts["limit"] = {"name": "batch", "value": batch.count, "most": batch.size, "opens_in_ms": opens_in_ms}
+    return (
+        f"waiting for its batch to fill ({batch.count:,} of {pluralize(batch.size, 'item')}); the batch is ready in "
+        f"{format_duration(opens_in_ms)} at the latest"
+    )
 
 
 def _describe_queue(blocker: kinds.QueueBlocker, now_ms: int, facts: WireFacts) -> str:

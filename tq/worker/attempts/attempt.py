@@ -31,6 +31,7 @@ class RunningAttempt:
     """
 
     __slots__ = (
+        "batch",
         "child_steps",
         "context",
         "executor_handle",
@@ -40,6 +41,7 @@ class RunningAttempt:
         "is_abandoned",
         "is_finished",
         "is_started_by_executor",
+        "items",
         "payload",
         "read_lines",
         "sent_lines",
@@ -71,6 +73,8 @@ class RunningAttempt:
         # `(name, start time)` of the running steps, if the attempt runs in a child process.
         self.child_steps: Sequence[tuple[str, int]] = ()
         self.sent_lines: list[str] | None = None  # The log lines that were last sent to the broker.
+        self.items: Sequence[RunningAttempt] = ()  # The items of a batch (``batch.py``).
+        self.batch: RunningAttempt | None = None  # The batch of an item, until it has finished.
 
     def running_steps(self) -> Sequence[tuple[str, int]]:
         """Return the name and monotonic start time of the oldest running steps. Safe to call from any thread."""

@@ -36,6 +36,7 @@ from tq.worker.attempts.limit_requests import Uses
 STOPPED: Final = -1  # The worker stopped the handler. The body may list child tasks to cancel.
 CRASHED: Final = -2  # The child process died. The lease is left to expire, as if the worker had died.
 MISMATCHED: Final = -3  # Like FAIL, but a worker with another version of the app may be able to run the task.
+ITEMIZED: Final = -4  # A batch has returned. The body has ``[kind, body]`` for each item.
 
 STOPPED_OUTCOME: Final = AttemptOutcome(STOPPED)
 
@@ -74,6 +75,12 @@ class Continuation(NamedTuple):
     payload: bytes
 
 
+class ItemOutcomes(NamedTuple):
+    """A batch handler's return value, with one outcome for each item of its context."""
+
+    outcomes: list[AttemptOutcome]
+
+
 class LimitsMissing(Snooze):
     """Returns a task to the broker before its function starts, to add the limits that it was submitted without."""
 
@@ -98,6 +105,8 @@ def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
         return AttemptOutcome(FOLLOW, list(result))
     if isinstance(result, Continuation):
         return AttemptOutcome(CONTINUE, list(result))
+    if result.__class__ is ItemOutcomes:
+        return AttemptOutcome(ITEMIZED, list(map(list, result.outcomes)))
     if result.__class__ is Result:
         content_type, result = result
         if not is_valid_content_type(content_type):

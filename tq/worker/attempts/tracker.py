@@ -15,6 +15,7 @@ Invariants:
 - The worker holds a lease until the broker acknowledges the outcome or reports the lease as lost.
 - The broker enforces timeouts and deadlines, at the same moment as the worker. The worker stops the handler and reports
   nothing, because its report would arrive second and be rejected as stale.
+- A batch is running, and its items are leased (``batch.py``). Its handler is stopped only when every item must stop.
 - A handler is asked to stop once. After the grace period, a process is killed. Any other handler keeps its slot.
 - A compensation must not overtake its step. While a stopped attempt has open steps (``open_steps.py``), heartbeats
   list it even without a lease, which makes the broker hold the compensation. Its cancellation is not reported
@@ -48,12 +49,13 @@ from tq.protocol.grants import GrantRow
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, build_failure, split_log
 from tq.system import Clock
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
+from tq.worker.attempts.batch import create_batch, latest, split_outcome
 from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
 from tq.worker.attempts.open_steps import find_open_steps
-from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED, outcome_of_error
+from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import Channel
 from tq.worker.attempts.value_channel import ValueChannel
@@ -147,6 +149,7 @@ class AttemptTracker:
         self.is_waiting_for_upgrade = False
         self._prefetch = prefetch
         self._channel = channel
+        self._shared_error: AttemptError | None = None  # The last logged error, if a whole batch failed with it.
         self._idle_since_ms = 0  # Only meaningful while nothing is running.
         # When each task was first found not to match this version of the app.
         self._mismatched_since_ms: dict[bytes, int] = {}
@@ -269,6 +272,7 @@ class AttemptTracker:
         if not running:
             # The number of tasks to prefetch depends on how fast tasks finish. Idle time must not lower that rate.
             self._prefetch.record_idle(self._idle_since_ms, now_ms)
+        batch_grants: list[GrantRow] = []
         for spec, grant in zip(parse_each([grant.spec for grant in grants]), grants, strict=True):
             fence = grant.fence
             if fence in leased:
@@ -278,6 +282,13 @@ class AttemptTracker:
                 continue
             leased[fence] = attempt
             attempt.timeout_ms = grant.timeout_ms
+            # A batch starts before the grants that follow it, which could otherwise take its slot.
+            if batch_grants and (grant.batch is None or grant.batch != batch_grants[0].batch):
+                self._start_batch(batch_grants, now_ms)
+                batch_grants = []
+            if attempt.handler.batch is not None:
+                batch_grants.append(grant)
+                continue
             if len(running) < self._slots:
                 attempt.started_ms = now_ms
                 running[fence] = attempt
@@ -287,6 +298,23 @@ class AttemptTracker:
                 self._prefetch.add(attempt, spec.priority, now_ms)
             if grant.timeout_ms is not None or grant.deadline_ms is not None:
                 self._schedule_time_limit(attempt, grant.timeout_ms, grant.deadline_ms)
+        if batch_grants:
+            self._start_batch(batch_grants, now_ms)
+
+    def _start_batch(self, grants: list[GrantRow], now_ms: int) -> None:
+        """Start one handler for these leased items, or give them back if no slot is free."""
+        items = [self.leased[grant.fence] for grant in grants]
+        if len(self.running) >= self._slots:
+            for item in items:
+                self._report_unstarted(item, UNSTARTED if self.supports_prefetch else RELEASE)
+            return
+        batch = self.running[items[0].fence] = create_batch(items)
+        for attempt in (batch, *items):
+            attempt.started_ms = now_ms
+        self.to_start.append(batch)
+        deadline_ms = latest([grant.deadline_ms for grant in grants])
+        if batch.timeout_ms is not None or deadline_ms is not None:
+            self._schedule_time_limit(batch, batch.timeout_ms, deadline_ms)
 
     def observe_waits(self, grants: list[GrantRow], waits_ms: list[int]) -> None:
         """Report to the metrics ``observer`` how long each newly leased task had been waiting in its queue.
@@ -384,15 +412,13 @@ class AttemptTracker:
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Free a finished handler's slot, update the statistics, and queue the outcome for the broker.
 
-        The slot passes to the next prefetched attempt, if there is one. If the worker stopped the handler, the reason
-        for stopping determines what is reported. Nothing is reported for a crash, a timeout, a missed deadline or a
-        lost lease, because the broker records those itself.
+        The slot passes to the next prefetched attempt, if there is one.
         """
-        fence = attempt.fence
-        del self.running[fence]
+        del self.running[attempt.fence]
         attempt.is_finished = True
         now_ms = self._clock.monotonic_ms()
-        self._prefetch.record_finished(now_ms - attempt.started_ms)
+        if not attempt.items:  # Batches are never prefetched.
+            self._prefetch.record_finished(now_ms - attempt.started_ms)
         # The successor is the prefetched attempt that takes over the slot. To save time, the executor may already have
         # chosen and even started it on its own thread.
         successor = attempt.successor or self.take_successor(attempt)
@@ -402,6 +428,26 @@ class AttemptTracker:
                 self.to_start.append(successor)
         elif not self.running:
             self._idle_since_ms = now_ms
+        if attempt.items:
+            self._report_items(attempt, outcome, now_ms)
+        else:
+            self._report(attempt, outcome, now_ms)
+
+    def _report_items(self, batch: RunningAttempt, outcome: AttemptOutcome, now_ms: int) -> None:
+        """Queue the outcome of each item of a finished batch."""
+        for item, own_outcome in split_outcome(batch, outcome):
+            item.is_finished, item.batch, item.read_lines = True, None, batch.last_lines
+            if outcome.kind != ITEMIZED:  # Middleware has seen the batch's error, and must not report it for each item.
+                item.context.side_state.observed_errors = batch.context.side_state.observed_errors
+            self._report(item, own_outcome, now_ms)
+
+    def _report(self, attempt: RunningAttempt, outcome: AttemptOutcome, now_ms: int) -> None:
+        """Queue a finished attempt's outcome for the broker.
+
+        If the worker stopped the handler, the reason for stopping determines what is reported. Nothing is reported for
+        a crash, a timeout, a missed deadline or a lost lease, because the broker records those itself.
+        """
+        fence = attempt.fence
         kind, body = outcome
         if kind == MISMATCHED:  # The arguments do not fit this version of the function.
             kind, body = self._postpone_mismatch(attempt, body)
@@ -497,15 +543,16 @@ class AttemptTracker:
         fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
         fields["error"] = f"{error.type}: {error.message[:200]}"
         _lines, trace = split_log(error.traceback)  # The captured lines are already in the worker's log.
-        if trace:
+        if trace and not (failure.is_shared and error == self._shared_error):  # A batch's traceback is logged once.
             fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
+        self._shared_error = error if failure.is_shared else None
         self._log_event("attempt failed", fields)
         if attempt.stop_reason is None:
             self.notify_failed(attempt, failure)
 
     def notify_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Pass a failed attempt's error to the ``on_failure`` callback, with whether the task will be retried."""
-        will_retry = not (failure.is_permanent or is_last_attempt(attempt.context))
+        will_retry = failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
         self._notify(attempt, failure.error.type, failure.error.message, will_retry=will_retry)
 
     def _notify_if_overdue(self, attempt: RunningAttempt) -> None:
@@ -604,10 +651,17 @@ class AttemptTracker:
         If the handler is still running after ``grace_ms``, the worker tries to kill it. With ``grace_ms=None``, the
         worker never does.
         """
+        if attempt.batch is not None:
+            attempt.stop_reason = attempt.stop_reason or reason
+            if any(item.stop_reason is None for item in attempt.batch.items):
+                return
+            attempt = attempt.batch
         context = attempt.context
         context.cancel(lost=reason is StopReason.LOST)
         if attempt.stop_reason is None:
             attempt.stop_reason = reason
+            for item in attempt.items:
+                item.stop_reason = item.stop_reason or reason
             self.to_stop.append(attempt)
             # For a timeout, a missed deadline or a lost lease, the worker reports no outcome that could carry the
             # attempt's last log lines. They are sent separately.
@@ -645,8 +699,9 @@ class AttemptTracker:
         self.to_kill.append(attempt)
         if attempt.handler.executor == "process":  # The kill succeeds, and the attempt then finishes normally.
             return
-        self.leased.pop(attempt.fence, None)
-        attempt.is_abandoned = True
+        for abandoned in (attempt, *attempt.items):
+            self.leased.pop(abandoned.fence, None)
+            abandoned.is_abandoned = True
         fields = {"id": attempt.context.id, "type": attempt.context.type, "executor": attempt.handler.executor}
         self._log_event("handler did not stop and still occupies its slot", fields)
         for name in self._watch_open_steps(attempt):

@@ -36,10 +36,11 @@ from tq.system import RealClock
 from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import list_running_steps
+from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
-from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
+from tq.worker.attempts.outcomes import ITEMIZED, STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context, running_as_worker
 from tq.worker.durable.writer import Row, WriteCallback
@@ -187,6 +188,7 @@ class ChildRunner:
         self._step_callbacks: dict[tuple[int, int], WriteCallback] = {}  # By fence and record number.
         self._limit_requests: dict[int, tuple[LimitRequest, LimitCallback]] = {}  # By request number.
         self._limit_numbers = count()
+        self._items: list[Item] = []  # The items of the batch that the next RUN frame starts.
         # A durable task that waits is suspended immediately, because it would otherwise occupy this whole process.
         self.suspend_after_ms = 0
         # Whether the brokers can store step records. The worker sends this with each attempt.
@@ -238,6 +240,8 @@ class ChildRunner:
                 condition = ChildCondition.INTERRUPTED
             elif initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads):
                 condition = ChildCondition.LEAKING
+            if outcome.kind == ITEMIZED:
+                outcome = AttemptOutcome(ITEMIZED, self._send_item_outcomes(context.fence, outcome.body))
             frame = [
                 pipe_protocol.OUTCOME,
                 context.fence,
@@ -252,6 +256,15 @@ class ChildRunner:
                 self._pipe.write_to_shared_memory(frame)
                 return
             initial_state.restore()  # After sending, so that the outcome is not delayed.
+
+    def _send_item_outcomes(self, fence: int, outcomes: list[list[Any]]) -> list[list[Any]]:
+        """Send the outcomes of a batch's items, and return those that remain because a handler closed the pipe."""
+        for sent_count, outcome in enumerate(outcomes):
+            try:
+                self._pipe.send([pipe_protocol.ITEM, fence, *outcome])
+            except OSError:
+                return outcomes[sent_count:]
+        return []
 
     # ---- the handler's channel -----------------------------------------------------------------------
 
@@ -431,11 +444,15 @@ class ChildRunner:
     def _on_run_frame(self, frame: list[Any]) -> None:
         """Handle the worker's request to run an attempt: build its context, and queue it for the main thread."""
         (
-            _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
+            kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
             max_attempts, history, granted_limits, self.supports_steps, self.supports_values,
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
-        if handler is None:  # The module registered different handlers in this process.
+        if handler is None and kind == pipe_protocol.ITEM:
+            return
+        items, self._items = self._items, []
+        # The module registered different handlers in this process.
+        if handler is None or (kind == pipe_protocol.RUN and (handler.batch is not None) != bool(items)):
             message = (
                 f"the child process has no handler for {type_!r}. The module must register the same tasks every time "
                 "it is imported."
@@ -449,6 +466,12 @@ class ChildRunner:
         )  # fmt: skip
         if granted_limits is not None:
             context.charges = AttemptCharges.from_grant(context, granted_limits)
+        if kind == pipe_protocol.ITEM:
+            self._items = items
+            items.append(Item(payload, context))
+            return
+        if items:
+            context = BatchContext(items)
         with self._lock:
             self._context = context
             # Ignore late replies to the previous attempt's step writes.

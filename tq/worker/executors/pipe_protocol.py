@@ -4,6 +4,7 @@ From the worker to the child:
 - ``[RUN, id, type, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content type, inputs, order
   key, max attempts, step history, limits, supports steps, supports values]`` starts an attempt. The deadline,
   checkpoint, inputs, order key, step history and limits may be null.
+- ``[ITEM, ...]`` has the fields of RUN for one item of a batch. The RUN frame that follows starts those items.
 - ``[STOP, is lease lost]`` stops the running handler.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
@@ -19,6 +20,7 @@ From the child to the worker:
 - ``[LIMITS, fence, number, is acquire, ...]`` acquires or settles named limits.
 - ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
+- ``[ITEM, fence, kind, body]`` is the outcome of a batch's next item. All together could exceed a frame's size.
 - ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
 """
@@ -45,6 +47,7 @@ PAGE: Final = 7
 APPEND_STEPS: Final = 8
 RUNNING_STEPS: Final = 9
 LIMITS: Final = 10
+ITEM: Final = 11
 VALUE: Final = 12
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES

@@ -47,7 +47,7 @@ from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Page
 from tq.worker.attempts.limit_requests import LimitResponse
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
+from tq.worker.attempts.outcomes import ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
@@ -142,6 +142,7 @@ class ChildProcess:
     started_s: float
     unpacker: pipe_protocol.Unpacker = attrs.field(factory=pipe_protocol.Unpacker)
     frames: list[list[Any]] = attrs.field(factory=list)
+    item_outcomes: list[list[Any]] = attrs.field(factory=list)  # Those of a batch, until its OUTCOME frame arrives.
     is_ready: bool = False
     # Cancels an attempt's wait for the import.
     import_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
@@ -410,6 +411,9 @@ class ProcessExecutor:
             if kind == pipe_protocol.OUTCOME:
                 if fence == attempt.fence:
                     return _unpack_outcome(attempt, child, fields)
+            elif kind == pipe_protocol.ITEM:
+                if fence == attempt.fence:
+                    child.item_outcomes.append(fields)
             elif kind == pipe_protocol.PROGRESS:
                 if fence == attempt.fence:
                     attempt.context.progress(*fields)
@@ -457,11 +461,12 @@ class ProcessExecutor:
             else:
                 child.send_queue.append(data)
 
-        if fence != attempt.fence or attempt.context.channel is None:
+        context = next((each.context for each in attempt.items or [attempt] if each.fence == fence), None)
+        if context is None or context.channel is None:
             # A page without rows tells the child that its attempt has ended.
             on_page((None, None))
         else:
-            attempt.context.channel.fetch_page(attempt.context, number, cursor, on_page, is_step_log)
+            context.channel.fetch_page(context, number, cursor, on_page, is_step_log)
 
     def _relay_step_write(
         self, attempt: RunningAttempt, child: ChildProcess, fence: int, first_record_number: int, rows: list[Row]
@@ -608,7 +613,8 @@ def _unpack_outcome(attempt: RunningAttempt, child: ChildProcess, fields: list[A
     kind, body, child.condition, *observed_errors = fields
     if observed_errors:
         attempt.context.side_state.observed_errors.extend(map(tuple, observed_errors))
-    return AttemptOutcome(kind, body)
+    item_outcomes, child.item_outcomes = child.item_outcomes, []
+    return AttemptOutcome(kind, item_outcomes + body if kind == ITEMIZED else body)
 
 
 def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> AttemptOutcome:
@@ -704,12 +710,15 @@ async def _flush_send_queue(child: ChildProcess) -> None:
     child.send_queue = None
 
 
-def _pack_run_frame(attempt: RunningAttempt) -> bytes:
-    """Encode the message that starts an attempt in a child process: the payload and all fields of its ``Context``."""
+def _pack_run_frame(attempt: RunningAttempt, kind: int = pipe_protocol.RUN) -> bytes:
+    """Encode the message that starts an attempt in a child process: the payload and all fields of its ``Context``.
+
+    For a batch, the frames of its items come first.
+    """
     context = attempt.context
-    return pipe_protocol.pack(
+    return b"".join([_pack_run_frame(item, pipe_protocol.ITEM) for item in attempt.items]) + pipe_protocol.pack(
         [
-            pipe_protocol.RUN, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
+            kind, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
             context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
             None if context.step_log is None else context.step_log.grant_fields, None if context.charges is None else context.charges.grant_field,
             context.channel is None or context.channel.supports_steps,

@@ -1,0 +1,266 @@
+"""Batch tasks, which callers submit one item at a time, and whose function receives a list of items.
+
+Each item is an ordinary task with the single argument ``item``. Only the worker's handler deals with lists.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import math
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final, Generic, Protocol, TypeVar, Union, get_args, get_origin, overload
+
+from tq import limits
+from tq.app.arguments import Parameters
+from tq.app.definition import BadArguments, BadResult, Definition
+from tq.app.interfaces import AppInterface
+from tq.app.invoke import TaskInvoker, require_limits
+from tq.app.limit import about
+from tq.app.serialization.codecs import Codec, Hints
+from tq.app.serialization.resolve_hints import resolve_hints
+from tq.app.serialization.typed_json import UnresolvedHint, materialize
+from tq.app.serialization.unions import is_union, union_members
+from tq.app.task import BoundTask, ModuleLevelTask
+from tq.client.blocking_warning import enter_async_handler, exit_async_handler
+from tq.errors import ConfigError, InvalidRequest
+from tq.model.batches import BatchRule
+from tq.model.enums import SNOOZE
+from tq.protocol.outcomes import AttemptOutcome
+from tq.util.quantities import pluralize
+from tq.worker.attempts.batch import BatchContext, Item
+from tq.worker.attempts.charges import charges_of
+from tq.worker.attempts.outcomes import ItemOutcomes, outcome_of_error, outcome_of_result
+
+T = TypeVar("T")
+R = TypeVar("R")
+F = TypeVar("F")
+
+ITEM: Final = "item"
+_LIST_TYPES: Final = (list, Sequence, Collection, Iterable)
+_KEYED_OPTIONS: Final = ("order_key", "concurrency_key", "concurrency", "rate_key", "rate")
+
+
+class BatchTask(ModuleLevelTask[[T], R], Generic[T, R, F]):
+    """A function that is registered with ``@app.batch_task``.
+
+    It has the methods of ``BoundTask``, which take one item: ``embed.submit("text")`` returns a handle for that item's
+    result. ``embed(["a", "b"])`` calls the function directly in the current process, without a broker or retries.
+
+    Attributes:
+        function: The undecorated function.
+    """
+
+    def __init__(self, app: AppInterface, definition: Definition, options: Mapping[str, Any]) -> None:
+        super().__init__(app, definition, options)
+        functools.update_wrapper(self, definition.function)
+        self.function: Callable[..., F] = definition.function
+
+    def __call__(self, items: list[T], /, **resources: Any) -> F:
+        return self.function(items, **resources)
+
+
+class BatchDecorator(Protocol):
+    """The decorator that ``app.batch_task(...)`` returns."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, None]], /
+    ) -> BatchTask[T, None, Coroutine[Any, Any, None]]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | Exception]]], /
+    ) -> BatchTask[T, R, Coroutine[Any, Any, Sequence[R | Exception]]]: ...
+
+    @overload
+    def __call__(self, function: Callable[[list[T]], None], /) -> BatchTask[T, None, None]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Sequence[R | Exception]], /
+    ) -> BatchTask[T, R, Sequence[R | Exception]]: ...
+
+
+# ---- Declaration ----
+
+
+class BatchDefinition(Definition):
+    """A batch function, described as its callers see it: with one item as the argument, and one value as the result."""
+
+    def __init__(self, name: str, function: Callable[..., Any], codec: Codec) -> None:
+        super().__init__(name, function, codec)
+        declared = self.parameters
+        if len(declared.names) != 1 or not declared.positional:
+            raise ConfigError(
+                f"batch task {name} must have exactly one parameter, the list of items, but has: "
+                f"{', '.join(declared.names) or 'none'}. To pass several values per item, make the item a dataclass."
+            )
+        self.parameters = Parameters(lambda item: None, name)
+
+    def resolve_hints(self) -> tuple[Hints, Any]:
+        hints, result = resolve_hints(self.function, self.resources)
+        ((parameter, items),) = hints.items()
+        item = self._element_of(items, f"the parameter {parameter!r}", "`list[Item]`")
+        values = [
+            value
+            for member in _members(result)
+            for value in _members(self._result_of(member))
+            if not (isinstance(value, type) and issubclass(value, BaseException))
+        ]
+        return Hints({ITEM: item}), Union[tuple(values or [None])]  # noqa: UP007 - a hint can be any object
+
+    def _result_of(self, hint: Any) -> Any:
+        if hint in (None, type(None)):
+            return type(None)
+        return self._element_of(hint, "the result", "`list[Result | Exception]` or `None`")
+
+    def _element_of(self, hint: Any, subject: str, expected: str) -> Any:
+        if hint is Any or isinstance(hint, UnresolvedHint):
+            return hint
+        if (get_origin(hint) or hint) not in _LIST_TYPES:
+            raise ConfigError(f"batch task {self.name}: {subject} has the type {hint!r}. Declare it as {expected}.")
+        return next(iter(get_args(hint)), Any)
+
+    def check_options(self, options: Mapping[str, Any]) -> None:
+        """Raise ``InvalidRequest`` for an option that applies per key, because a batch has items with any keys."""
+        keyed = [f"`{name}=`" for name in _KEYED_OPTIONS if options.get(name) is not None]
+        keyed += [
+            f"`per()` on limit {each.name}" for each in options.get("limits") or () if each.key_option is not None
+        ]
+        if keyed:
+            raise InvalidRequest(
+                f"batch task {self.name} cannot have {keyed[0]}, because a batch combines items with different keys. "
+                "Use a limit from `app.limit()` without `per()`, or put the keyed limit on the task that submits the "
+                "items."
+            )
+
+
+def _members(hint: Any) -> Sequence[Any]:
+    return union_members(hint) if is_union(hint) else [hint]
+
+
+def make_rule(task: BoundTask[..., Any], size: Any, wait: Any) -> BatchRule:
+    """Validate the options ``size`` and ``wait``. Raises ``InvalidRequest``."""
+    seconds = wait.total_seconds() if isinstance(wait, timedelta) else wait
+    wait_max = limits.BATCH_WAIT_MS_MAX // 1000
+    error = None
+    if size.__class__ is not int or not 1 <= size <= limits.BATCH_ITEMS_MAX:
+        error = InvalidRequest.of("size", size, f"must be an integer from 1 to {limits.BATCH_ITEMS_MAX:,}")
+    elif isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 <= seconds <= wait_max:
+        error = InvalidRequest.of("wait", wait, f"must be a number of seconds from 0 to {wait_max:,}")
+    for name in ("expires_in", "deadline"):
+        limit = task.chosen.get(name)
+        limit = limit.total_seconds() if isinstance(limit, timedelta) else limit
+        if error is None and isinstance(limit, (int, float)) and limit <= seconds:
+            rule = f"must be shorter than `{name}={limit:g}`, or an item could end before its batch starts"
+            error = InvalidRequest.of("wait", wait, rule)
+    if error is not None:
+        raise about(f"batch task {task.name}", error)
+    declared = () if task.call_limits is None else task.call_limits.limits
+    summed = sorted(limit.name for limit in declared if limit.cost_option is not None)
+    return BatchRule(size, math.ceil(seconds * 1000), tuple(summed))
+
+
+# ---- In the worker ----
+
+
+class BatchInvoker(TaskInvoker):
+    """Calls a batch task's function on behalf of the worker.
+
+    An item whose argument is invalid gets its outcome without being passed to the function.
+    """
+
+    def run(self, payload: bytes, context: Any, **resources: Any) -> ItemOutcomes:
+        call = _Call(context)
+        for item in context.items:
+            with call.isolating(item), _as_bad_arguments():
+                inputs = {} if item.context.inputs is None else self._parent_results.bind(item.context)
+                call.add(item, self._decode_item(item, inputs))
+        return self._finish(call, self._definition.function(call.start(), **resources) if call.items else None)
+
+    async def arun(self, payload: bytes, context: Any, **resources: Any) -> ItemOutcomes:
+        call = _Call(context)
+        for item in context.items:
+            with call.isolating(item), _as_bad_arguments():
+                inputs = {} if item.context.inputs is None else await self._parent_results.abind(item.context)
+                call.add(item, self._decode_item(item, inputs))
+        enter_async_handler()
+        try:
+            returned = await self._definition.function(call.start(), **resources) if call.items else None
+        finally:
+            exit_async_handler()
+        return self._finish(call, returned)
+
+    def _decode_item(self, item: Item, inputs: dict[str, Any]) -> Any:
+        args, kwargs = self._decode_arguments(item.payload, item.context, inputs)
+        if self._limits is not None:
+            require_limits(self._limits, item.context, args, kwargs)
+        return kwargs[ITEM]
+
+    def _finish(self, call: _Call, returned: Any) -> ItemOutcomes:
+        """Convert the function's return value to one outcome per item."""
+        values = [None] * len(call.items) if returned is None else materialize(returned, Iterable)
+        if not isinstance(values, (list, tuple)) or len(values) != len(call.items):
+            if inspect.iscoroutine(returned):
+                returned.close()
+            found = f"{len(values):,} values" if isinstance(values, (list, tuple)) else type(returned).__name__
+            raise BadResult(
+                f"{self._definition.name}() returned {found} for {pluralize(len(call.items), 'item')}. Return a list "
+                "with one value or exception per item, in the same order, or return None."
+            )
+        for item, value in zip(call.items, values, strict=True):
+            if isinstance(value, BaseException):
+                call.fail(item, value)
+                continue
+            with call.isolating(item):
+                encoded = self._encode_result(materialize(value, self._definition.result_iterable_type))
+                call.outcomes[item.context.fence] = outcome_of_result("", encoded)
+        return ItemOutcomes([call.outcomes[item.context.fence] for item in call.context.items])
+
+
+class _Call:
+    """The arguments and outcomes of one batch.
+
+    Attributes:
+        items: The items whose values the function receives.
+        outcomes: The outcomes so far, by fence.
+    """
+
+    def __init__(self, context: BatchContext) -> None:
+        self.context = context
+        self.items: list[Item] = []
+        self.outcomes: dict[int, AttemptOutcome] = {}
+        self._values: list[Any] = []
+
+    def add(self, item: Item, value: Any) -> None:
+        self.items.append(item)
+        self._values.append(value)
+
+    def start(self) -> list[Any]:
+        """Return the function's argument, and make ``item_ids`` match it."""
+        self.context.passed = self.items
+        return self._values
+
+    def fail(self, item: Item, error: BaseException) -> None:
+        outcome = self.outcomes[item.context.fence] = outcome_of_error(error, item.context.give_up_on)
+        if outcome.kind == SNOOZE and (charges := charges_of(self.context)).find_pause(error) is not None:
+            charges.note_pause(error)
+
+    @contextmanager
+    def isolating(self, item: Item) -> Iterator[None]:
+        """Make an error in the block the outcome of only this item."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - codecs and cost functions are user code
+            self.fail(item, error)
+
+
+@contextmanager
+def _as_bad_arguments() -> Iterator[None]:
+    try:
+        yield
+    except InvalidRequest as error:
+        raise BadArguments(error) from error

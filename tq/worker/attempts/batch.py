@@ -1,0 +1,97 @@
+"""A batch on a worker: one call of a handler for several tasks, its *items*.
+
+The batch is one attempt for the executors, and occupies one slot. It has the ID and fence of its first item, which also
+carries its charge for named limits. Each item is an attempt with its own lease and outcome, but without a slot.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, NoReturn
+
+from tq.errors import InvalidState
+from tq.model.enums import FAIL
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.charges import AttemptCharges
+from tq.worker.attempts.outcomes import ITEMIZED
+from tq.worker.context import Context
+
+
+class Item(NamedTuple):
+    payload: bytes
+    context: Context
+
+
+class BatchContext(Context):
+    """The context of a batch. Its public attributes are those of the first item.
+
+    Attributes:
+        items: All items that the broker has granted.
+        passed: The items that the function receives, which excludes those with invalid arguments.
+    """
+
+    __slots__ = ("items", "passed")
+
+    def __init__(self, items: list[Item]) -> None:
+        first = items[0].context
+        deadlines = [item.context.deadline for item in items]
+        super().__init__(
+            first.id_bytes, first.type, first.queue, first.attempt, first.crashes, first.fence, latest(deadlines),
+            first.headers, None, first.channel, first.content_type, None, None, first.max_attempts, first.give_up_on,
+        )  # fmt: skip
+        self.items = self.passed = items
+        if first.charges is not None and first.charges.grant_field is not None:
+            self.charges = AttemptCharges.from_grant(self, first.charges.grant_field)
+
+    @property
+    def item_ids(self) -> list[str]:
+        return [item.context.id for item in self.passed]
+
+    def will_retry(self, error: BaseException) -> bool:
+        return len(self.items) > 1 or super().will_retry(error)
+
+    def cancel(self, *, lost: bool = False) -> None:
+        super().cancel(lost=lost)
+        for item in self.items:
+            item.context.cancel(lost=lost)
+
+    def checkpoint(self, data: bytes | None) -> NoReturn:
+        self._reject("save a checkpoint")
+
+    def acheckpoint(self, data: bytes | None) -> NoReturn:
+        self._reject("save a checkpoint")
+
+    def ensure_step_log(self) -> NoReturn:
+        self._reject("run a step, sleep durably or await a task")
+
+    def _reject(self, action: str) -> NoReturn:
+        raise InvalidState(
+            f"cannot {action} in the batch task {self.type}, because a retry can have other items. Move that work to "
+            "an `@app.durable_task` that submits the items."
+        )
+
+
+def create_batch(items: list[RunningAttempt]) -> RunningAttempt:
+    """Return the attempt that runs these items."""
+    first = items[0]
+    context = BatchContext([Item(item.payload, item.context) for item in items])
+    batch = RunningAttempt(first.id, first.fence, b"", first.handler, context)
+    batch.items, batch.timeout_ms = items, latest([item.timeout_ms for item in items])
+    for item in items:
+        item.batch = batch
+    return batch
+
+
+def latest(time_limits: list[Any]) -> Any:
+    """Return the time limit of a batch, which runs as long as any item may. None means that there is no limit."""
+    return None if None in time_limits else max(time_limits)
+
+
+def split_outcome(attempt: RunningAttempt, outcome: AttemptOutcome) -> list[tuple[RunningAttempt, AttemptOutcome]]:
+    """Pair each item of a batch with its outcome. Any other attempt is its own only item."""
+    items = attempt.items or [attempt]
+    if outcome.kind == ITEMIZED:
+        return [(item, AttemptOutcome(*own)) for item, own in zip(items, outcome.body, strict=True)]
+    if outcome.kind == FAIL and len(items) > 1:
+        outcome = AttemptOutcome(FAIL, FailureBody.decode(outcome.body)._replace(is_shared=True).encode())
+    return [(item, outcome) for item in items]
