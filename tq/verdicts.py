@@ -150,7 +150,6 @@ def deciding(error: BaseException) -> BaseException:
     for part in parts:
         if isinstance(part, Fatal):
             return part
-    # ``Verdict`` is the base class of ``Snooze``, ``RetryAfter`` and ``Fatal``.
     return parts[0] if len(parts) == 1 or all(isinstance(part, Verdict) for part in parts) else error
 
 

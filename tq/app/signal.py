@@ -176,7 +176,6 @@ class Signal(Generic[T]):
         ``undo`` option), because the request carries only one task and could not register another.
         """
         node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
-        # `chosen` holds the options that were set on the task.
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")
         id = yield from send(self, node, value, idempotency_key)

@@ -96,7 +96,6 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
     def __reduce__(self) -> Any:
         """Pickle this object as the declared task plus the options that differ from it."""
         task = self.app.tasks[self.name]
-        # ``chosen`` holds the submission options of a task object.
         declared_options, options = task.chosen, self.chosen
         changed = {name: value for name, value in options.items() if declared_options.get(name, _UNSET) is not value}
         removed = [name for name in declared_options if name not in options]

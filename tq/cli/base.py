@@ -289,7 +289,6 @@ def connect(context: typer.Context, common: CommonOptions) -> Any:
     """Create a client for this command. Use it as a context manager."""
     env = get_env(context)
     env.verbose = common.verbose
-    # `access` holds the API key and TLS options from the command line.
     return env.client_factory(common.brokers, common.timeout, **env.access)
 
 

@@ -143,7 +143,6 @@ def is_output_error(error: OSError) -> bool:
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-    # `_WRITERS` holds the code objects of the functions that write output, such as `echo`.
     return trace is not None and trace.tb_frame.f_code in _WRITERS
 
 

@@ -137,7 +137,6 @@ class SpecTemplate:
 
     def spec(self, payload: bytes) -> TaskSpec:
         """Return a ``TaskSpec`` with the template's fields and this payload, bypassing the constructor for speed."""
-        # ``_new`` is ``object.__new__``.
         spec = _new(TaskSpec)
         spec.__dict__.update(self._fields, payload=payload)
         return spec

@@ -134,7 +134,6 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         raise InvalidRequest.of("spec", f"an array of {count}", "must be [id, type, payload, queue, priority, options]")
     if type(task_id) is not bytes or len(task_id) != limits.ID_BYTES:
         raise InvalidRequest.of("id", task_id, f"must be {limits.ID_BYTES} bytes")
-    # `_is_valid_name` is a quick test. If it fails, `check_name` raises an error that explains the problem.
     if not _is_valid_name(task_type):
         check_name("type", task_type)
     if type(payload) is not bytes:

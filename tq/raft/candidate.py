@@ -37,7 +37,6 @@ class Candidate:
         self, node_id: str, journal: Journal, membership: Membership, elections: ElectionState, *, syncobj: SyncObjAdapter,
         known_leader: Callable[[], str | None], send: Callable[[str, Message], None],
     ) -> None:  # fmt: skip
-        # True from an election timeout or the leader's exit until a leader makes contact.
         self.is_leader_missing = False
         self._node_id = node_id
         self._journal = journal

@@ -47,7 +47,6 @@ class CommitQueue:
     def __init__(
         self, journal: Journal, incoming: IncomingSnapshot, applied_index: int, check: Callable[[], None]
     ) -> None:
-        # The last entry that is committed and synced on this node.
         self.commit_index = min(journal.commit_index, journal.durable_index)
         self.delivered_index = applied_index  # The last entry that the state machine has received.
         self._journal = journal

@@ -19,7 +19,6 @@ class LeadershipTransfer:
     """
 
     def __init__(self, timeout_s: float) -> None:
-        # The node that is to become the leader, or None if no transfer is in progress.
         self.target: str | None = None
         self._timeout_s = timeout_s
         self._deadline_s = 0.0

@@ -114,7 +114,6 @@ class SyncObjAdapter:
         self, node_id: str, peers: list[str], journal: Journal, *, applied_index: int, now_s: float, fallback_s: float,
         on_append: OnAppend | None = None,
     ) -> None:  # fmt: skip
-        # The (peer, message) pairs that PySyncObj has sent, except appends. The caller empties the list.
         self.outbox: list[tuple[str, dict[str, Any]]] = []
         self._node_id = node_id
         self._journal = journal

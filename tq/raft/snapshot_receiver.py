@@ -23,7 +23,6 @@ class SnapshotReceiver:
     """
 
     def __init__(self, journal: Journal, incoming: IncomingSnapshot) -> None:
-        # The last part of a complete snapshot, while that snapshot is waiting to replace the log.
         self.final_part: SnapshotPart | None = None
         self._journal = journal
         self._incoming = incoming

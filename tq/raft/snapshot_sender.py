@@ -30,7 +30,6 @@ class SnapshotSender:
         self.source = source
         self._voters = b"" if membership is None else voter_lists.pack(membership)
         self.last_progress_s = now_s
-        # How often the peer has lost what it had received, and started again at offset 0.
         self.restarts = 0
         self._acked_bytes: int | None = None  # How many bytes the peer has, or None before its first response.
         # The offset of the next part to send.

@@ -69,7 +69,6 @@ class SimNetwork:
         self.delay_ms = (1, 3)  # The minimum and maximum one-way latency.
         self.powered: set[str] = set()  # The hosts that have power.
         self.listening: set[str] = set()  # The hosts on which a process accepts connections.
-        # The address on which each host accepts connections from other nodes, by host name.
         self.addresses: dict[str, str] = {}
         self._random = random
         self._blocked_directions: set[tuple[str, str]] = set()  # The (sender, receiver) pairs that are partitioned.

@@ -107,7 +107,6 @@ class ReconnectingConnection:
         self.is_open = False
         self.rejection: Exception | None = None  # The latest permanent rejection.
         self._network = network
-        # This worker's name in the simulated network.
         self._endpoint = endpoint
         self._client_name = client_name
         self._random = random

@@ -142,12 +142,10 @@ class SimRuntime(SimCluster):
         super().__init__(seed, size, leases=leases)
         self.start_wall_ms = start_wall_ms
         self.clock = RuntimeClock(self)
-        # The simulated clients and workers.
         self.actors: list[Actor] = []
         self.loops: dict[str, Loop] = {}
         # The contexts of this simulation's task attempts, by which ``is_in_handler`` recognizes their code.
         self.contexts: set[Context | None] = set()
-        # The partial results that each task has streamed, by task ID.
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.

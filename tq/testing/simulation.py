@@ -68,7 +68,6 @@ class Simulation:
         lease_ms = round(lease * 1000)
         leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=lease_ms // 2, session_ms=lease_ms)
         self._runtime = SimRuntime(seed, size, leases, round(self._start_time.timestamp() * 1000))
-        # `answers` maps promises to the values that complete them automatically.
         if answers:
             self._runtime.actors.append(PromiseCompleter(self._runtime, answers))
         self._history = HistoryRecorder(lambda: self._runtime.now_ms)

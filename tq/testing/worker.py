@@ -106,7 +106,6 @@ class Worker:
         """
         self.name = name
         self.is_up = True
-        # The events that a real worker would have logged.
         self.log_events: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
         self._runtime = world
         self._history = history

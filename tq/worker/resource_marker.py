@@ -60,7 +60,6 @@ def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
     except (TypeError, ValueError):  # Some built-in callables have no signature.
         return {}
     return {
-        # `tq_name` is the name that was passed to `resource()`, if any.
         name: parameter.default.tq_name or name
         for name, parameter in parameters.items()
         if isinstance(parameter.default, ResourceMarker)

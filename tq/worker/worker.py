@@ -49,12 +49,11 @@ from tq.worker.executors.recycling import (
 )
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import LoadedApp
-from tq.worker.lifecycle.blocked_threads import BlockedThreadDetector
+from tq.worker.lifecycle.blocked_threads import BlockedThreadDetector, format_stacks
 from tq.worker.lifecycle.call_soon import CallSoon
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
-from tq.worker.lifecycle.stacks import format_stacks
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop, describe_blocker

@@ -142,7 +142,6 @@ class SignalSource:
             self._context, self.name, self.key, self._signal.hint, can_use=_is_receive, result_codec=self.app.codec
         )
         try:
-            # `is_recorded` is true if an earlier run recorded this call, or only the start of its wait.
             is_recorded = yield from operation.begin()
             if operation.has_outcome:
                 value = operation.replay()

@@ -546,7 +546,6 @@ class DurableOperation(Call):
         An exception that only interrupts the operation, such as the worker stopping the task, is not recorded and is
         returned immediately.
         """
-        # `_failure` is set if the error was already recorded.
         record = self._failure or self._record_failure(error)
         if record is None:
             # The sequencer makes concurrent operations take turns. It must no longer wait for this one.
@@ -740,10 +739,8 @@ class StepCall(DurableOperation):
         Nothing but their order tells such calls apart, so a replay could swap their results. An ``@app.durable_task``
         raises an error. A plain ``@app.task`` only logs a warning, once per method.
         """
-        # `identity.owner` is the object on which the method is called.
         if not self.step_log.has_other_owner(identity.name.encode(), identity.owner):
             return
-        # `is_durable` is true for an `@app.durable_task`.
         if self.step_log.is_durable:
             raise ambiguous_owner_error()
         if self.step_log.ambiguous_calls.record_shared_method(self.name):

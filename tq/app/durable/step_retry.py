@@ -134,7 +134,6 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
     kind, body = outcome_of_error(error, context.give_up_on)
     if kind != FAIL:  # The step has snoozed the task.
         return None
-    # `requested_ms` is a delay that the exception asked for, or None.
     (error_type, message, _traceback), is_permanent, requested_ms, *_more = body
     record = step_record.encode_try(call.key, call.name, call.elapsed_ms)
     if is_permanent or failed_tries >= policy.retry.max_attempts:

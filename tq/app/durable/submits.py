@@ -198,7 +198,6 @@ def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Eff
         with operation.step_log.waits.working():
             return (yield from effects)
 
-    # `is_durable` is true for an `@app.durable_task`.
     if operation.step_log.is_durable:
         return (yield from operation.perform(work()))
     value = yield from work()
@@ -421,7 +420,6 @@ def owned_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[bytes]
     submission a duplicate, the existing task is shared too. That task has a different ID from the one returned here, so
     it is not cancelled.
     """
-    # `has_own_id` means that the user chose the ID of the last task.
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 

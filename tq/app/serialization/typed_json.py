@@ -244,7 +244,6 @@ class _ConverterBuilder:
     """
 
     def __init__(self) -> None:
-        # Becomes true when a type turns out to contain itself.
         self.is_recursive = False
         self._self_type: Any = None  # The class that `Self` refers to.
         # The names with which quoted types are resolved.

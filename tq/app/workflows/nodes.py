@@ -112,7 +112,6 @@ class TaskNode:
 
         The option is either a string or a function that computes the key from the call's arguments.
         """
-        # ``chosen`` holds the options that were set for the task.
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key

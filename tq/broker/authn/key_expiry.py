@@ -48,7 +48,6 @@ class KeyExpiryMonitor:
             self._replica.log_time.now_ms() + limits.KEY_EXPIRY_WARNING_MS,
         )
         used_keys = [keys[id] for id in self._authenticator.last_used() if id in keys]
-        # ``ended_ms`` is set once a key has expired or was revoked.
         return [
             key
             for key in used_keys

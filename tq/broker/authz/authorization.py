@@ -34,7 +34,6 @@ class Authorizer:
 
     def __init__(self, leases: LeaseTable, clock: Clock) -> None:
         self._rate_limiter = KeyRateLimiter(clock)
-        # The IDs of API keys whose revocation is proposed but not yet applied.
         self.revoking_keys: set[str] = set()
         self._leases = leases
 

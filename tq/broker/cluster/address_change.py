@@ -46,7 +46,6 @@ class AddressAnnouncer:
     def __init__(self, context: NodeContext, check_format: Callable[[], TqError | None]) -> None:
         self._context = context
         self._address_book = context.router.address_book
-        # Returns an error while some node is too old to read addresses in the log, or else None.
         self._check_format = check_format
         self._next_announce_ms = 0
         # This node's item in the list of cluster nodes, or None if it is not listed.

@@ -112,7 +112,6 @@ class Relay:
         self._id_counter = 0
         self._send = send
         self._open_connection = open_connection
-        # Returns whether a node's version accepts client identities, or None if that is not known yet.
         self._supports_principals = supports_principals
         # This node's clients whose requests it forwards, by connection ID.
         self._outgoing: dict[bytes, OutgoingRelay] = {}

@@ -74,7 +74,6 @@ class Router:
 
     def __init__(self, config: Config, node: Node, clock: Clock) -> None:
         self.is_serving = False  # This node is the leader, and has applied all entries of earlier terms.
-        # The IDs of the other nodes that this node can currently reach.
         self.reachable: set[str] = set()
         self.address_book = AddressBook(config, node)
         self._config = config

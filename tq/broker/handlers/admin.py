@@ -81,7 +81,6 @@ class AdminHandlers:
             requester.accept_hello(attrs.evolve(reply, features=[*reply.features, *removed, *restored, *leader]))
             if MOVES in message.features:
                 self._forwarding_notices.add_client(requester)
-            # `NODES` is the feature by which a client asks for the members' addresses.
             if NODES in message.features and not removed:
                 self._router.address_book.subscribe(requester)
 

@@ -110,7 +110,6 @@ class ApiKeyHandlers:
                 "filter", fields, "by and what must be strings, and since_ms must be a time in milliseconds"
             )
         replica, now_ms = self._replica, self._replica.log_time.now_ms()
-        # ``before`` is the cursor for paging: only rows with a lower number are read.
         rows, before = audit.read_page(replica.txn, now_ms, message.before, audit.AuditFilter(by, action, since_ms))
         for row in rows:  # An older version may have recorded a pasted secret.
             row["facts"] = mask_values(row["facts"])

@@ -78,7 +78,6 @@ class Dispatcher:
         """Create the handlers, and build the table of which one serves each type of request."""
         config, router, clock, deadlines = context.config, context.router, context.clock, context.deadlines
         self.is_stopping = False
-        # The requests that are waiting for a leader to be elected.
         self.held = HeldRequests(clock, router.not_leader_error)
         self._router = router
         self._relay = remote_nodes.relay

@@ -60,7 +60,6 @@ class SignalHandlers:
         if requester.principal.name and Permission.OPERATE in requester.principal.permissions:
             facts = {"signal": message.name, "to": address.hex() if isinstance(address, bytes) else address}
             self._auditor.record(requester, "tasks.signal", facts, proceed=lambda: None)
-        # ``operation`` is the ID by which the state machine recognizes a repeated request.
         operation = queue_filter.scope_operation_id(requester, message.operation)
         command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
 

@@ -37,9 +37,7 @@ class NodeReplacement:
         self._node = node
         self._node_id = node_id
         self._cluster_id = cluster_id
-        # The peers that this node can currently reach. The caller keeps the collection up to date.
         self._reachable = reachable
-        # Makes the Raft node's loop run soon.
         self._wake = wake
         self._log = log
         # The requests that wait for a commit, as (node ID, ID of its data directory, callback).

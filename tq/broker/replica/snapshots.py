@@ -62,7 +62,6 @@ class SnapshotManager:
         A follower needs the entries after a snapshot that is being prepared or sent, so those are kept unless disk
         space is low.
         """
-        # `hold_index` is the log index of that snapshot, or None if no entries need to be kept.
         held_index = None if self._node.journal.is_disk_low else self._creator.hold_index
         return index if held_index is None else min(index, held_index)
 

@@ -17,7 +17,6 @@ def use_node_credentials(env: CliEnv, settings: Config, addresses: list[str]) ->
     Command-line options and environment variables take precedence. ``addresses`` must come from ``settings``, so that
     the admin key is never sent anywhere else.
     """
-    # ``env.access`` holds the TLS and API key arguments for every client that the command creates.
     env.access = {**_build_access_options(settings, addresses, env), **env.access}
     return ",".join(addresses)
 

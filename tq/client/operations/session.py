@@ -225,7 +225,6 @@ class SessionOperations:
             left_ms = end_ms - operations.clock.monotonic_ms()
             # Another request would need a new sequence number, so an explicit ``seq`` allows only one.
             if grants or left_ms <= 0 or seq is not None:
-                # `held` is the set of this session's leases, which `heartbeat` renews by default.
                 self.held.update(dict.fromkeys([(grant.spec.id, grant.fence) for grant in grants]))
                 return grants
 

@@ -271,7 +271,6 @@ def _read_published(
     This serves brokers before 0.4.0, which do not buffer partial results. ``final_state`` is the task's state if it is
     known to have finished, in which case the subscription is ended.
     """
-    # `hear` is the publish/subscribe long poll, and `words` are the messages that it received.
     response = yield from operations.subscribe(
         listener.id, [listener.topic], listener.last_sequence, wait, timeout=timeout
     )

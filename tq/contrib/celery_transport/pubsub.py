@@ -135,7 +135,6 @@ class Subscriber:
         pause, retry_log = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
         while not self.is_closed:
             try:
-                # `hear` is a long poll for the messages after sequence number `last_seq`. They are returned in `words`.
                 received = self.client.subscribe(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
             except TqError as error:
                 if not self.is_closed:

@@ -587,7 +587,6 @@ class ThreadState(threading.local):
         # The results of chord members with `ignore_result`, by task ID, while the chord's body is being submitted.
         self.chord_only_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
-        # Task states that were fetched in one batch, by task ID.
         self.prefetched_states: dict[str, dict[str, Any]] = {}
 
 

@@ -110,7 +110,6 @@ class Transport(virtual.Transport):
         # Background threads put received tasks, broadcast messages and errors here, for ``drain_events`` to deliver.
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
-        # The transient queues that were closed most recently, which kombu may ask to delete again.
         self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
         self._pid = os.getpid()
         # Valid only in the process with this pid.

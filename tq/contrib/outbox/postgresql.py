@@ -68,7 +68,6 @@ class Watchdog:
     """
 
     def __init__(self, connection: Callable[[], Any]) -> None:
-        # Returns the current connection, or None.
         self._connection = connection
         self._clock = RealClock()
         self._lock = threading.Lock()

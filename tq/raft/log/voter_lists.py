@@ -210,7 +210,6 @@ class MembershipHistory:
         self._disk = disk
         self._stored = stored  # The list in the members file, which outlives log compaction.
         self._entries = entries  # The lists that are still in the log, oldest first.
-        # Every node that any list has named since this process started, including removed nodes.
         self.known_ids = {
             name for membership in [stored, *entries] if membership is not None for name in membership.member_ids
         }

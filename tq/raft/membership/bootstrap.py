@@ -223,7 +223,6 @@ class Identity:
         self.is_member: Callable[[str], bool] | None = None
         self.is_peer_removed: Callable[[str, int], bool] | None = None
         self.on_change: Callable[[], None] | None = None  # Called when the identity that peers see has changed.
-        # Called when a configured peer is found to be in another cluster, or no longer is.
         self.on_conflict_change: Callable[[], None] | None = None
         # A rebuild has left this node's old files in a ``lost-N`` subdirectory.
         self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))

@@ -42,9 +42,7 @@ class OtherClusters:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        # A member of an existing cluster that connected while this node belonged to no cluster.
         self.known_member: ClusterMember | None = None
-        # The nodes in ``cluster.peers`` that belong to another cluster.
         self.foreign_peers: frozenset[str] = frozenset()
         try:
             data = checksummed_file.read(disk, FILE_NAME)

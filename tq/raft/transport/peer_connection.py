@@ -147,7 +147,6 @@ class PeerConnection:
         self._rejection_code = b""  # Why this node rejected the peer. It is sent in this node's BYE frame.
         # Whether this node opened or accepted the connection.
         self._side = side
-        # This node's own identity.
         self._ident = ident
         self._validate_peer = validate_peer
         self._clock = clock

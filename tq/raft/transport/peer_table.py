@@ -102,9 +102,7 @@ class PeerTable:
         self, *, get_ident: Callable[[], Ident], peers: Iterable[str], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
         on_change: OnChange, on_peer_exit: OnPeerExit, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
-        # Called with a code and a reason when a peer reports that this node was removed or is outdated.
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
-        # Called with a peer that has rejected this node, and its reason.
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.rejections = RejectedPeers(clock)  # The nodes that this node currently rejects.
         self._get_ident = get_ident

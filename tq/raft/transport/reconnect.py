@@ -29,7 +29,6 @@ class ReconnectBackoff:
     """
 
     def __init__(self, clock: Clock, random: Random) -> None:
-        # The monotonic time of the next connection attempt.
         self.due_ms = clock.monotonic_ms()
         self._clock = clock
         self._random = random

@@ -22,9 +22,7 @@ class DeterminismChecker:
     """
 
     def __init__(self) -> None:
-        # A hash of the whole state after each sampled log index.
         self.digests: dict[int, bytes] = {}
-        # The highest index that any node has applied.
         self.last_index = 0
         # A hash of each entry's result on the first node that applied it.
         self._result_hashes: dict[int, bytes] = {}

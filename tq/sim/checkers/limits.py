@@ -44,7 +44,6 @@ class KeyLimitChecker:
     """
 
     def __init__(self) -> None:
-        # How often each kind of limit was checked, so that tests can assert coverage.
         self.seen: Counter[str] = Counter()
         self._last_checked_index = 0
         self._running: dict[Key, set[bytes]] = {}  # The running tasks of each concurrency key.

@@ -34,7 +34,6 @@ class QueueChecker:
     """
 
     def __init__(self) -> None:
-        # How often each setting was changed or checked, so that tests can assert coverage.
         self.seen: Counter[str] = Counter()
         self._last_checked_index = 0
         self._paused: dict[str, str] = {}  # Queue name -> who paused it

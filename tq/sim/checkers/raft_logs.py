@@ -17,7 +17,6 @@ class LogMatchingChecker:
     """
 
     def __init__(self) -> None:
-        # The (index, term) of each entry that changes the cluster's membership.
         self.membership_entries: set[tuple[int, int]] = set()
         # Maps each (index, term) to the previous entry's term and the payload, as first seen on any node.
         self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}

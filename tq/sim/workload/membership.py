@@ -33,7 +33,6 @@ class MembershipChanger(Actor):
     def __init__(self, workload: Workload, name: str, cluster: SimCluster) -> None:
         super().__init__(workload, name)
         self.target_members = list(cluster.hosts)
-        # How many times a new target has been chosen.
         self.changes = 0
         self._cluster = cluster
         self._stopped_hosts: dict[str, Host] = {}

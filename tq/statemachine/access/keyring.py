@@ -82,9 +82,7 @@ class Keyring:
     """
 
     def __init__(self, txn: ReadTxn) -> None:
-        # All API keys, by ID.
         self.keys: dict[str, ApiKey] = {}
-        # The API keys that are neither expired nor revoked, by name.
         self.active: dict[str, ApiKey] = {}
         for _, raw in scan(txn, Table.META, keys.API_KEY):
             id, name, secrets, permission_names, queues, *other_fields = cbor.loads(raw)

@@ -102,7 +102,6 @@ class AgingDecision:
         (``keys.late``) counts the grants while that is so. When it reaches AGED_GRANT_INTERVAL, the oldest task is
         chosen and the counter restarts.
         """
-        # The decision: the READY table's row of the task that must go next, or None if the normal order applies.
         self.aged_row: Pair | None = None
         self.has_overdue_task = False
         self._grants_while_overdue: dict[int, int] = {}  # Each queue's counter after the next grant.

@@ -90,7 +90,6 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
     rounds: dict[tuple[int, int], int] = {}
     for key, _ in ready_rows:
         queue, _type, inverted_priority, round_, _ordinal = keys.READY.unpack(key)
-        # ``fair_ordinals`` has an entry for exactly the queues that use round-robin order.
         if queue in ctx.queue_settings.fair_ordinals:
             rounds[queue, 255 - inverted_priority] = max(round_, rounds.get((queue, 255 - inverted_priority), 0))
     for (queue, priority), round_ in rounds.items():

@@ -143,7 +143,6 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
     """Add a task to READY, and count it so that parked claims are woken."""
     ctx.txn.put(Table.READY, lane_key + position, id)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
-    # `ready_index` is an in-memory summary of the table, with each lane's task count and first position.
     ctx.ready_index.add(queue_lane, 1, position)
     _queue, lane = queue_lane
     if lane & NEEDS_LIMITS:

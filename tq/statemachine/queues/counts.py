@@ -42,7 +42,6 @@ class TaskCounts:
 
     def queues_changed_in_entry(self) -> set[int]:
         """Return the numbers of the queues whose counters have changed in the current entry."""
-        # `_previous` has the earlier value of each counter that this log entry has changed.
         return keys.unpack_count_queues(self._previous)
 
     def take_changed_queues(self) -> set[int]:
@@ -59,7 +58,6 @@ class TaskCounts:
 
         Counters that have reached zero are deleted. The changed keys are remembered for ``take_changed_queues``.
         """
-        # `_previous` maps each changed counter to its value before this log entry.
         if not self._previous:
             return
         values = self._values

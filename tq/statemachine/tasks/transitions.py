@@ -156,7 +156,6 @@ def to_pending(
     if not keeps_position:
         task.due_ms = ctx.time_ms
         task.ready_index, task.ready_ordinal = position or ctx.next_position()
-    # `fair_ordinals` has an entry for each queue that alternates between `fair_key` values.
     if ctx.queue_settings.fair_ordinals and task.queue in ctx.queue_settings.fair_ordinals:
         _take_turn(ctx, task, has_turn=keeps_position or has_turn)
     if named is not None:

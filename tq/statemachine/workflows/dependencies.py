@@ -109,7 +109,6 @@ def retain_replacement(ctx: ApplyContext, replacement: bytes, task: Task) -> Non
     later, possibly in another log entry. A task is not purged while its result is needed, so the old task is registered
     as needing the replacement's result until then.
     """
-    # ``HAS_CHILDREN`` means that other tasks depend on this one.
     if task.flags & t.HAS_CHILDREN:
         mark_parent(ctx, replacement)
         ctx.txn.put(Table.KEYS, keys.input_consumer(replacement, task.id), b"")

@@ -165,7 +165,6 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
     also need a group that contains this task, so each enclosing group is checked too.
     """
     blocker = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
-    # `member` is a task's or a group's membership in the enclosing group, or None if there is none.
     member = task.member
     while blocker is None and member is not None:
         outer = group.read(txn, member.group)

@@ -589,7 +589,6 @@ def inherit_membership(ctx: ApplyContext, previous: bytes, spec: Spec) -> Member
 def _with_ancestors(ctx: ApplyContext, innermost: Group) -> list[Group]:
     """Return the group and all groups that enclose it."""
     groups = [innermost]
-    # `member` is a group's own membership in the enclosing group, and is None for the outermost one.
     while groups[-1].member is not None:
         groups.append(group.must_load(ctx, groups[-1].member.group))
     return groups
@@ -599,7 +598,6 @@ def _is_within(ctx: ApplyContext, inner_id: bytes, id: bytes) -> bool:
     """Return whether the group ``inner_id`` is the group ``id`` or is nested in it."""
     while inner_id != id:
         record = group.must_load(ctx, inner_id)
-        # `member` is the group's own membership in an enclosing group. None means that this is the outermost one.
         if record.member is None:
             return False
         inner_id = record.member.group

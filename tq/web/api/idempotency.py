@@ -53,7 +53,6 @@ async def apply_idempotency_key(
         entry_name = await _get_key_prefix(context) + key_hash
         # A repeat must get status 200 instead of 201, so only operations that return 201 need to detect one.
         if STATUS_CREATED in operation.statuses:
-            # `notes` reads entries of the cluster's key-value store.
             _index, (stored_entry,) = await context.client.get_key_values([entry_name])
             is_repeat = stored_entry is not None
         # The "count" operation of the cluster's key-value store gives each new request hash the next number, and

@@ -222,7 +222,6 @@ def _run_on_thread(
 
 def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
     """Create the handler's resources, and run it in this thread or on a new event loop."""
-    # `handler.resources` maps the handler's parameters to the names of the resources that they request.
     factories = {name: factory for name, factory in loaded.resources.items() if name in handler.resources.values()}
     async_names = [name for name, factory in factories.items() if is_async_factory(factory)]
     missing = set(handler.resources.values()) - factories.keys()

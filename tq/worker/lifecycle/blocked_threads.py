@@ -22,7 +22,7 @@ import os
 import re
 import threading
 import traceback
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import CodeType, FrameType
 from typing import Final
 
@@ -37,6 +37,8 @@ from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import Context
 from tq.worker.executors.threads import HandlerThread
 
+STACKS_MAX: Final = 20
+FRAMES_MAX: Final = 30  # The innermost frames of each stack.
 RESTART_DELAYS_MS: Final = (5_000, 30_000, 180_000)
 """How long a task's wait must have been orphaned to cause a restart, by the number of restarts that it has caused."""
 HELD_MS_MAX: Final = 600_000  # After this long, a wait is orphaned even if there is a possible holder.
@@ -224,3 +226,13 @@ def _count_switches(native_id: int | None) -> int | None:
     except OSError:
         return None
     return sum(int(fields.get(f"{kind}_ctxt_switches", 0)) for kind in ("voluntary", "nonvoluntary"))
+
+
+def format_stacks(thread_ids: Iterable[int]) -> str:
+    """Return the current stacks of these threads as text. Threads that have exited are left out."""
+    frames = thread_frames()
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
+    return "\n".join(
+        f"Thread {names.get(id, id)} (most recent call last):\n{''.join(traceback.format_stack(frames[id], FRAMES_MAX))}"
+        for id in [id for id in thread_ids if id in frames][:STACKS_MAX]
+    ).rstrip()

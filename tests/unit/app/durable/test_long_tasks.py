@@ -31,7 +31,7 @@ from tq import (
     sleep,
     step,
 )
-from tq.app.durable.passed_ids import find_ids
+from tq.app.durable.continue_as_new import find_ids
 from tq.testing import MemoryBroker, memory_broker
 
 DAY = 24 * 3600
