@@ -26,6 +26,7 @@ PARTS = {
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "calls": (calls.table, "calls", ()),
+    "overhead": (calls.overhead_table, "overhead", ()),
 }
 
 
