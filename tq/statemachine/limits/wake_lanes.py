@@ -46,9 +46,9 @@ def _review(ctx: ApplyContext, gates: Gates, limit: NamedLimit) -> list[int]:
     if limit.paused_until_ms > now_ms:
         key_limits.set_timer(ctx, limit, limit.paused_until_ms)
         return []
-    all_lanes = [] if limit.is_announced else list(ctx.named_limits.lanes.by_limit.get(limit.id, ()))
+    unannounced = {} if limit.is_announced else ctx.named_limits.lanes.by_limit.get(limit.id, {})
     if limit.is_open_to_all(now_ms):
-        return all_lanes
+        return list(unannounced)
     opens_at_ms, rivals = limit.opens_at_ms, gates.rivals(limit)
     head_starts = min(HEAD_STARTS_MAX, len(rivals) if limit.requests else len(rivals) - 1)
     for count in range(head_starts + 1):
@@ -56,10 +56,11 @@ def _review(ctx: ApplyContext, gates: Gates, limit: NamedLimit) -> list[int]:
         if now_ms < at_ms < NEVER:
             key_limits.set_timer(ctx, limit, at_ms)
             break
+    opened = [place.lane for place in rivals] if opens_at_ms <= now_ms else []
     # Lanes that use the name with a key wait only for its pause, which may just have ended.
     if limit.paused_until_ms:
-        return all_lanes
-    return [place.lane for place in rivals] if opens_at_ms <= now_ms else []
+        opened += [number for number, lane in unannounced.items() if limit.id in lane.keyed_ids]
+    return opened
 
 
 def _urgency(gates: Gates, lane: GatedLane) -> tuple[int, int, int]:

@@ -13,6 +13,7 @@ from tq.model.positions import GRANT_LIMITS
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.limits.gates import Gates
 
 ONE_PER_SECOND = ("rate", "3600/h burst 1")
 ONE_SLOT = ("concurrency", "1")
@@ -247,6 +248,29 @@ def test_pause_without_a_key_stops_all_keys_until_it_is_resumed():
     assert (d.start(), d.limit(key="a")["keys"][0]["is_open"]) == ([], False)
     assert d.apply(c.LimitChange("api", "resume")).ready
     assert d.start() == [1]
+
+
+def test_end_of_a_pause_wakes_the_keys_while_the_shared_limit_stays_closed():
+    d = LimitDriver(api=ONE_SLOT)
+    d.add([1, 2], use())
+    assert d.start() == [1]
+    d.add([3], use(key="a"))
+    d.execute(c.LimitChange("api", "pause", duration_ms=1_000))
+    assert (d.start(), d.wait(1_000), d.start()) == ([], True, [3])
+
+
+def test_past_pause_does_not_make_a_saturated_limit_check_every_lane(monkeypatch):
+    d = LimitDriver(api=ONE_PER_SECOND)
+    d.add([1, 2], use())
+    for n in range(10, 30):
+        d.add([n], use(), queue=f"tenant-{n}", priority=10)
+    d.execute(c.LimitChange("api", "pause", duration_ms=1))
+    d.wait(1)
+    assert d.start() == [1]
+    checked = []
+    monkeypatch.setattr(Gates, "capacity", lambda _gates, lane: checked.append(lane))
+    d.end(1)
+    assert not checked
 
 
 # ---- Steps ----
