@@ -1,4 +1,4 @@
-"""Measures how well named limits use a provider's capacity and keep priorities.
+"""Measures how well named limits use a provider's capacity and keep priorities, and how full batches are.
 
 The results are shares and counts, so they depend little on the machine's speed.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import random
+import statistics
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,12 +19,14 @@ from tq.bench.measurements import Measurement
 from tq.bench.mock_provider import TOKENS_PER_WINDOW, WINDOW_SECONDS
 from tq.bench.processes import ProcessFailed
 from tq.bench.testbed import BenchCluster
+from tq.worker.run import QUEUE_DEFAULT
 
 SCENARIO: Final = "limits"
 MEAN_TOKENS: Final = 500
 TOKENS_SIGMA: Final = 1.0  # Of the log-normal distribution of the calls' tokens.
 ESTIMATE_SIGMA: Final = 0.5  # Of the log-normal factor by which each estimate is wrong.
 WORKERS: Final = 2
+BATCH_WORKERS: Final = 4
 SLOTS: Final = 64
 FREE_TASKS_PER_PAID: Final = 20
 SUBMIT_BATCH: Final = 500
@@ -69,6 +72,24 @@ def measure_priorities(nodes: int, free_count: int) -> Iterator[Measurement]:
             SCENARIO, f"Paid tasks' share of the starts behind {free_count:,} free ones, {label}",
             100 * paid / (paid + free), "%", 90, "higher", f"{paid} paid, {free} free", is_headline=True,
         )  # fmt: skip
+
+
+def measure_batches(nodes: int, item_count: int) -> Iterator[Measurement]:
+    """Measure the mean size of the batches that several workers take from a backlog."""
+    with _start_cluster(nodes) as cluster:
+        path = cluster.sandbox.folder / "batch-sizes"
+        for start in range(0, item_count, SUBMIT_BATCH):
+            limited_tasks.record_size.submit_many([(str(path),)] * min(SUBMIT_BATCH, item_count - start))
+        # The pause keeps the first worker from finishing the backlog while the others start.
+        cluster.client.pause(QUEUE_DEFAULT)
+        cluster.start_workers(BATCH_WORKERS, SLOTS, limited_tasks.__name__)
+        cluster.client.resume(QUEUE_DEFAULT)
+        cluster.wait_until(lambda: cluster.count_tasks()["completed"] == item_count, "the batches did not finish")
+        sizes = [int(line) for line in path.read_text("ascii").split()]
+    yield Measurement(
+        SCENARIO, f"Mean size of batches of up to {limited_tasks.BATCH_SIZE}, {BATCH_WORKERS} workers",
+        statistics.mean(sizes), "items", 60, "higher", f"{len(sizes)} batches", is_headline=True,
+    )  # fmt: skip
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import http.client
 import time
 from contextlib import closing
 from http import HTTPStatus
+from pathlib import Path
 from typing import Final
 
 from tq import App, Snooze, step
@@ -15,6 +16,7 @@ DECLARED_PERCENT: Final = 95
 CALL_SECONDS: Final = 0.5
 SHORT_CALL_SECONDS: Final = 0.2
 STARTS_PER_SECOND: Final = 50
+BATCH_SIZE: Final = 64
 
 app = App()
 requests = app.limit("provider.requests", rate=f"{REQUESTS_PER_WINDOW * DECLARED_PERCENT // 100}/m")
@@ -57,3 +59,11 @@ def use_rate() -> None:
 @app.task(name="bench.use-slot", limits=[slots])
 def use_slot() -> None:
     time.sleep(SHORT_CALL_SECONDS)
+
+
+@app.batch_task(name="bench.record-size", size=BATCH_SIZE)
+def record_size(paths: list[str]) -> None:
+    """Append the size of the batch to the file that all its items name."""
+    time.sleep(SHORT_CALL_SECONDS)
+    with Path(paths[0]).open("a", encoding="ascii") as file:
+        file.write(f"{len(paths)}\n")

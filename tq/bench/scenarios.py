@@ -448,9 +448,10 @@ def measure_features(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_limits(scale: Scale) -> Iterator[Measurement]:
-    """Measure how named limits use a provider's capacity and keep priorities across queues."""
+    """Measure how named limits use a provider's capacity and keep priorities, and how full batches are."""
     yield from flow_control.measure_provider(scale.nodes, scale.provider_seconds)
     yield from flow_control.measure_priorities(scale.nodes, scale.drain_tasks)
+    yield from flow_control.measure_batches(scale.nodes, scale.drain_tasks)
 
 
 def measure_tenants(scale: Scale) -> Iterator[Measurement]:
