@@ -111,6 +111,9 @@ class Checker:
             return
         if state == "completed" and outcome != list(case.operations):
             yield f"the task returned {outcome}"
+        expected_call = [state, outcome if state == "completed" else None, list(case.operations)]
+        if setup.has_hook and (last_call := journal.read("hook")[-1]) != expected_call:
+            yield f"the hook received {last_call}"
         if not find_allowances(case.rows, Pauses):
             yield from (f"paused: {message}" for (message,) in journal.read("paused"))
         for (error,) in journal.read("outbox rejected"):

@@ -87,6 +87,7 @@ CIRCUMSTANCES: dict[str, dict] = {
 
     "restricted-key":               simulated(has_restricted_key=True),
     "outbox":                       simulated(has_outbox=True),
+    "hook":                         {"has_hook": True},
     "second-app":                   simulated(has_second_app=True),
 }  # fmt: skip
 

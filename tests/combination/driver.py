@@ -195,7 +195,8 @@ class Driver:
         if self.journal.read("to compensate") and self.journal.is_first_time("wait for compensations"):
             self.stage.advance(COMPENSATION_DELAY_S)
             return False
-        return True
+        # The broker may not have submitted the hook yet.
+        return not self._setup.has_hook or bool(self.journal.read("hook"))
 
     def _record_outcome(self) -> None:
         status = self.handle.status()

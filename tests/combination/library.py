@@ -15,7 +15,7 @@ import anyio
 
 from tests.combination.journal import Journal
 from tests.combination.setup import Release, Setup
-from tq import App, Fatal, Retry, Snooze, Workflow, current, step
+from tq import App, Fatal, Finished, Retry, Snooze, Workflow, current, step
 
 CHILD_QUEUE = "children"
 MAY_STAY = "may-stay"
@@ -126,6 +126,14 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     @a_task(delay=delay_s, limits=[requests])
     def quote(item: Item) -> Item:
         return work("quote", item, current().id)
+
+    @a_task(delay=delay_s)
+    def ship(item: Item) -> Item:
+        return work("ship", item, current().id)
+
+    @app.on_finished(library.ship, name="notify", queue=CHILD_QUEUE, states=["completed"])
+    def notify(task: Finished[Item], item: Item) -> None:
+        journal.effect("notify", Item(item.slot, item.amount + task.result.amount), task.id)
 
     def publish(item: Item) -> None:
         journal.write("streamed")

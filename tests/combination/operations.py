@@ -160,6 +160,7 @@ OPERATIONS: dict[str, Operation] = {
     "await:keyed-promise":  awaits(lambda s: s.shared_approval.task(s.name, key=s.key)),
     "await:shared-promise": await_shared_promise,
     "await:limited-task":   awaits(lambda s: s.quote.task(s.item)),
+    "await:watched-task":   awaits(lambda s: s.ship.task(s.item)),
     "submit:child":         submits(lambda s: s.double.task(s.item)),
     "submit:chain":         submits(lambda s: s.double.task(s.item).then(s.double)),
     "submit:batch":         batch,

@@ -13,7 +13,7 @@ from tests.combination.setup import Release, Setup
 from tests.combination.slot import Slot
 from tests.combination.triggers import Triggers
 from tests.unit.app.durable.virtual_time import run_without_loop
-from tq import App, Retry, TqError, sleep
+from tq import App, Finished, Retry, TqError, sleep
 
 MAIN = "main"  # The name of the durable task, and of its queue.
 
@@ -46,6 +46,11 @@ class Program:
         self._begin = as_step(begin, setup)
         self._store = as_step(store, setup, key=lambda: "observations")
         self.main = self._declare_main(task_codec)
+        if setup.has_hook:
+            self.app.on_finished(self.main, name="main-hook", queue=MAIN)(self._record_end)
+
+    def _record_end(self, task: Finished[list[str]], operations: list[str]) -> None:
+        self.journal.write("hook", task.state, task.result, operations)
 
     def _declare_main(self, codec):
         def in_thread(operations: list[str], generation: int = 1) -> list[str]:

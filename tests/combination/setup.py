@@ -44,6 +44,7 @@ class Setup:
     child_codec: type | None = None
     has_second_app: bool = False
     has_restricted_key: bool = False
+    has_hook: bool = False
     has_outbox: bool = False
     generations: int = 1
     continuation: Callable | None = None

@@ -477,7 +477,7 @@ class App(CopiedByReference):
         if not isinstance(task, ModuleLevelTask) or task.app is not self:
             raise ConfigError(
                 f"cannot watch {task!r}: it is not a task of this app. Pass a function that is decorated with "
-                "`@app.task` or `@app.durable_task`. A hook cannot have a hook."
+                "`@app.task`, `@app.durable_task` or `@app.batch_task`. A hook cannot have a hook."
             )
 
         def declare(function: F) -> F:

@@ -31,9 +31,11 @@ from tq.client.models import TaskInfo
 from tq.client.specs import TaskSpec, encode
 from tq.client.sync_client import Client
 from tq.client.task_records import Retry
+from tq.client.validation import check_text
 from tq.errors import ConfigError, InvalidRequest, NotFound, PayloadTooLarge, RemoteError
 from tq.model.enums import CRON_HEADER, NO_FAILURE
 from tq.model.hooks import HookDeclaration, check_states, check_template, read_watched_id
+from tq.model.task_spec import check_name
 from tq.worker.context import Context
 
 R_co = TypeVar("R_co", covariant=True)
@@ -98,6 +100,7 @@ class Hook:
         try:
             if isinstance(states, str) or not isinstance(states, Iterable):
                 raise InvalidRequest.of("states", states, 'must be a list, such as ["dead", "cancelled"]')
+            check_name("queue", check_text("queue", self.queue))
             self.states = check_states(list(states))
             self._template = _encode_template(definition.name, options)
         except (InvalidRequest, PayloadTooLarge) as error:

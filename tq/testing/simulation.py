@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
 LEASE_DEFAULT: Final = 30.0
 LEASE_MIN: Final = 1.0
+REGISTER_TIMEOUT_S = 5
 IDLE_TIMEOUT_S: Final = 3_600.0
 ELECTION_TIMEOUT_MS: Final = 30_000
 
@@ -229,6 +230,8 @@ class Simulation:
             concurrency=concurrency, name=name, declares_schedules=self._runs_schedules,
         )  # fmt: skip
         self._workers.append(worker)
+        if worker.core.settings.declared_hooks:  # A task that finishes before the declaration would have no hook.
+            self._runtime.drive(lambda: worker.core.session is not None or not self._has_leader(), REGISTER_TIMEOUT_S)
         return worker
 
     def run(self, app: Any, **options: Any) -> Worker:

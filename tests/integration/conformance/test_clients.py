@@ -320,6 +320,7 @@ def test_schedules(kind: ClientKind, broker: Broker, queue: str) -> None:
             id = await client.run_cron(f"{queue}-1")
             assert (await client.get(id)).queue == queue
             session = await client.register_worker(["t"], [queue])
+            assert await client.hooks() == await client.remove_hooks("t") == []
             declared = CronSpec(f"{queue}-2", "@daily", TaskSpec("t", queue=queue))
             assert await session.declare_crons([declared]) == [None]
             assert {cron.name for cron in await client.crons()} >= {f"{queue}-1", f"{queue}-2"}

@@ -292,6 +292,8 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.SESSION_DRAIN: [W1],
         Op.CLAIM: [W1, 1, [], 1],
         Op.REPORT: [W1, [[number_id(1), 3 * limits.FENCE_ORDINALS, draw(st.integers(0, 4)), draw(odd)]], 0],
+        Op.HOOKS_DECLARE: [W1, [["echo", ["default"], ["dead"], draw(odd)]]],
+        Op.HOOKS_REMOVE: ["echo", ["default"]],
         Op.UNDOS_HOLD: [[number_id(1)]],
         Op.LEASES_EXPIRE: [[[number_id(1), 1]]],
         Op.SESSIONS_END: [[W1]],

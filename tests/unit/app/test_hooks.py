@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 
-from tq import App, Finished, Retry
-from tq.testing import inline
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq import App, Client, Fatal, Finished, HookInfo, InvalidState, Retry, Workflow, resource, sleep
+from tq.errors import ConfigError
+from tq.testing import inline, memory_broker
 
 
 @dataclass
@@ -41,3 +46,198 @@ def test_inline_runs_the_hook_before_submit_returns():
     with inline(shop.app):
         handle = shop.checkout.submit("o-1", 7)
         assert shop.calls == [(Finished(handle.id, "completed", result=Receipt(7)), "o-1", 7)]
+        handle = shop.checkout.submit("bad")
+        task, order, cents = shop.calls[1]
+        assert (task.id, task.state, task.reason, task.result) == (handle.id, "dead", "attempts", None)
+        assert (task.error.type, task.error.message, order, cents) == ("ValueError", "declined", "bad", 5)
+
+
+def test_tasks_that_never_ran_get_their_hooks_while_no_worker_is_running():
+    shop = Shop()
+    with memory_broker() as broker:
+        broker.run(shop.app).stop()
+        shop.checkout.options(deadline=1).submit("late")
+        shop.checkout.options(expires_in=1).submit("stale")
+        shop.checkout.options(tags=["bulk"]).submit("unwanted")
+        broker.client.cancel_where(tag="bulk")
+        broker.advance(2)
+        broker.run(shop.app)
+        broker.run_until_done()
+    assert sorted(shop.states) == [("late", "dead"), ("stale", "expired"), ("unwanted", "cancelled")]
+    assert {task.error.type for task, *_ in shop.calls} == {"DeadlinePassed", "TaskExpired", "TaskCancelled"}
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"), [(None, [("bad", "completed")] * 2), (["dead"], [])], ids=["all", "dead"]
+)
+def test_late_hook_sees_the_state_after_a_manual_retry(states, expected):
+    shop = Shop(states=states)
+    with memory_broker() as broker:
+        broker.client.pause("hooks")
+        broker.run(shop.app)
+        handle = shop.checkout.submit("bad")
+        broker.run_until_idle()
+        with pytest.raises(InvalidState):
+            broker.client.purge(handle.id)
+        shop.broken.clear()
+        handle.retry()
+        broker.run_until_idle()
+        broker.client.resume("hooks")
+        broker.run_until_done()
+        assert {task.state for task in broker.client.list(queue="hooks").tasks} == {"completed"}
+    assert shop.states == expected
+
+
+def test_unavailable_argument_takes_the_hooks_default_or_makes_the_hook_dead():
+    shop = Shop()
+    with inline(shop.app) as broker:
+        for arguments in ({"order": "o-1", "cents": "many"}, {"cents": 3}):
+            payload = json.dumps(arguments).encode()
+            broker.client.submit("checkout", payload, queue="orders", content_type="application/json")
+        broker.run_until_done()
+        [dead] = broker.client.list(queue="hooks", state="dead").tasks
+        assert (dead.attempt, dead.attempts_max) == (1, 25)
+        assert "'order'" in broker.client.get(dead.id).error[1]
+    assert [(task.state, order, cents) for task, order, cents in shop.calls] == [("dead", "o-1", -1)]
+
+
+def test_argument_from_a_previous_task_is_not_mistaken_for_the_tasks_default():
+    shop = Shop()
+
+    @shop.app.task
+    def price() -> int:
+        return 9
+
+    with inline(shop.app):
+        assert price.task().then(shop.checkout, order="o-1").submit().result() == Receipt(9)
+    assert [cents for _task, _order, cents in shop.calls] == [-1]
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_async_hook_with_a_resource_and_a_limit_runs_after_the_last_run_of_a_durable_task(runtime):
+    app, calls = App(resources={"log": lambda: calls}), []
+    callbacks = app.limit("callbacks", concurrency=1)
+
+    @app.durable_task
+    def count(n: int) -> int:
+        sleep(60)
+        if n < 2:
+            count.continue_as_new(n + 1)
+        return n
+
+    @app.on_finished(count, queue="hooks", runtime=runtime, limits=[callbacks.per(lambda n: str(n))])
+    async def record(task: Finished[int], n: int, log: list = resource("log")) -> None:
+        log.append((task.result, n, (await app.acall(Client.limits, "callbacks", key="2"))[0].keys[0].running))
+
+    with inline(app) as broker:
+        count.submit(0)
+        broker.run_until_done()
+    assert calls == [(2, 2, 1)]
+
+
+def test_each_item_of_a_batch_has_its_own_hook():
+    app, calls = App(), []
+
+    @app.batch_task(size=2)
+    def invert(numbers: list[int]) -> list[float | Exception]:
+        return [1 / number if number else Fatal("zero") for number in numbers]
+
+    @app.on_finished(invert, queue="hooks")
+    def record(task: Finished[float], item: int) -> None:
+        calls.append((item, task.state, task.result))
+
+    with inline(app):
+        invert.submit_many([(0,), (4,)])
+    assert sorted(calls) == [(0, "dead", None), (4, "completed", 0.25)]
+
+
+def test_cancelled_hook_can_be_retried_and_run_again():
+    shop = Shop()
+    with memory_broker() as broker:
+        client = broker.client
+        client.pause("hooks")
+        broker.run(shop.app)
+        shop.checkout.submit("o-1")
+        broker.run_until_idle()
+        [hook] = client.list(queue="hooks").tasks
+        client.cancel(hook.id)
+        client.resume("hooks")
+        client.retry(hook.id)
+        broker.run_until_done()
+        client.run_again(hook.id)
+        broker.run_until_done()
+    assert shop.states == [("o-1", "completed")] * 2
+
+
+def test_hook_can_sleep_and_return_a_workflow():
+    app = App()
+
+    @app.task
+    def double(n: int) -> int:
+        return 2 * n
+
+    @app.task
+    def start() -> int:
+        return 4
+
+    @app.on_finished(start, queue="hooks")
+    def follow_up(task: Finished[int]) -> Workflow[int]:
+        sleep(3_600)
+        return double.task(task.result)
+
+    with inline(app) as broker:
+        start.submit()
+        broker.advance(3_600)
+        broker.run_until_done()
+        [hook] = broker.client.list(queue="hooks").tasks
+        assert app.handle(hook.id).result() == 8
+
+
+def test_command_lists_and_removes_hooks():
+    with inline(Shop(states=["dead"]).app) as broker:
+        client = broker.client
+        assert client.hooks()[1] == HookInfo("checkout", "orders", "record", "hooks", ("dead",), 1)
+        fake = FakeClient(hooks=client.hooks, remove_hooks=client.remove_hooks)
+        assert [row["queue"] for row in json.loads(run(fake, "hooks", "-o", "json").stdout)] == ["hooks", "orders"]
+        assert "orders" in run(fake, "hooks", "remove", "checkout").stdout
+        assert client.hooks() == []
+        assert client.remove_hooks("checkout") == []
+
+
+def valid(task: Finished[None], order: str) -> None: ...
+def misspelled(task: Finished[None], ordre: str) -> None: ...
+def without_task(order: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "named"),
+    [
+        (misspelled, {}, "'ordre'.*order"),
+        (without_task, {}, "task: Finished"),
+        (lambda: None, {}, "task: Finished"),
+        (json.dumps, {}, __name__),
+        (valid, {"states": ["failed"]}, "failed.*dead"),
+        (valid, {"states": "dead"}, "list"),
+        (valid, {"unique": "key"}, "unique="),
+        (valid, {"order_key": "key"}, "order_key="),
+        (valid, {"expires_in": 5}, "expires_in="),
+        (valid, {"tags": lambda order: [order]}, "tags"),
+        (valid, {"queue": ""}, "queue"),
+        (valid, {"queue": None}, "queue"),
+    ],
+)
+def test_invalid_hook_is_rejected_and_not_registered(function, options, named):
+    app = App()
+    task = app.task(without_task, name="checkout")
+    with pytest.raises(ConfigError, match=named):
+        app.on_finished(task, **{"queue": "hooks", **options})(function)
+    assert (app.hook_declarations, app.handlers.types) == ([], ["checkout"])
+
+
+def test_task_has_one_hook_and_a_hook_has_none():
+    shop = Shop()
+    with pytest.raises(ConfigError, match="record"):
+        shop.app.on_finished(shop.checkout, queue="hooks")(valid)
+    for watched in (valid, Shop().checkout):
+        with pytest.raises(ConfigError, match="not a task"):
+            shop.app.on_finished(watched, queue="hooks")

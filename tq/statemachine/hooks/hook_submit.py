@@ -10,6 +10,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.hooks import trigger
 from tq.statemachine.tasks.submit import submit_hook
 from tq.statemachine.tasks.transitions import release_input
+from tq.statemachine.workflows.dependencies import NO_TIMES
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -24,6 +25,9 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     watched_id, template = row[: limits.ID_BYTES], row[limits.ID_BYTES :]
     if submit_hook(ctx, build_hook(template, id, watched_id)):
         ctx.txn.put(Table.KEYS, keys.watched_by(id), watched_id)
+        # The hook has the flag HAS_PARENTS, so retries and waits expect the rows of a task whose dependencies are met.
+        ctx.txn.put(Table.KEYS, keys.parents(id), NO_TIMES)
+        ctx.txn.put(Table.KEYS, keys.skip_cause(id), b"")
     else:
         trigger.schedule(ctx, watched_id, template, BACKOFF_MS)
         release_input(ctx, watched_id, id)

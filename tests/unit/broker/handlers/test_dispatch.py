@@ -240,6 +240,7 @@ def test_requests_in_flight_are_limited():
     assert all(peer.answers[rid].items == [0] for rid in rids[: limits.REQUESTS_IN_FLIGHT_MAX])
 
 
+@pytest.mark.usefixtures("unknown_request_type")
 def test_unknown_request_is_unsupported(rig):
     peer = with_group(rig)
     peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8118"))  # The body is malformed too.

@@ -1,4 +1,4 @@
-"""Fixtures for the protocol's tests."""
+"""Fixtures that the unit tests of several packages share."""
 
 import pytest
 
