@@ -9,6 +9,7 @@ from tq.statemachine.durable import suspension_record
 from tq.statemachine.stored_text import VisibilityCheck
 from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -18,12 +19,12 @@ SCANNED_MAX: Final = 200
 """The rows examined for an item and for each group around it. An item's ordinary dependents have such rows too."""
 
 
-def add_awaited_by(txn: ReadTxn, item: t.Task | group.Group, view: TaskView, is_visible: VisibilityCheck) -> None:
+def add_awaited_by(txn: ReadTxn, item: t.Task | Group, view: TaskView, is_visible: VisibilityCheck) -> None:
     """Add ``awaited_by`` to an item's view, unless it would be empty. The item's own tasks precede its groups'."""
     if isinstance(item, t.Task) and not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         return
     found: dict[bytes, None] = {}
-    current: t.Task | group.Group | None = item
+    current: t.Task | Group | None = item
     while current is not None:
         prefix = keys.dependent(current.id)
         for key, mark in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCANNED_MAX):
