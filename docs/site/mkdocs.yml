@@ -31,10 +31,12 @@ nav:
       - docs/testing.md
       - docs/celery.md
       - docs/integrations.md
+      - docs/multi-tenant.md
       - Example projects:
           - docs/examples/shop/README.md
           - docs/examples/durable_tasks/README.md
           - docs/examples/documents/README.md
+          - docs/examples/multi_tenant/README.md
   - Operations:
       - docs/deployment.md
       - docs/upgrading.md

@@ -6,6 +6,7 @@ import importlib.metadata
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -13,6 +14,7 @@ PAGE = ROOT / "docs" / "testing.md"
 SHOP = ROOT / "docs" / "examples" / "shop"
 DURABLE_TASKS = ROOT / "docs" / "examples" / "durable_tasks"
 DOCUMENTS = ROOT / "docs" / "examples" / "documents"
+MULTI_TENANT = ROOT / "docs" / "examples" / "multi_tenant"
 
 
 def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -45,6 +47,21 @@ def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
     assert [block for block in blocks if block not in source] == []
+
+
+def test_multi_tenant_example_passes() -> None:
+    done = run_pytest(MULTI_TENANT)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_multi_tenant_guide_quotes_the_example() -> None:
+    page = (ROOT / "docs" / "multi-tenant.md").read_text(encoding="utf-8")
+    blocks = re.findall(r"^```(?:python|js)\n(?:#|//) (\S+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert len(blocks) == len(re.findall(r"^```(?:python|js)$", page, re.MULTILINE)) > 0
+    for name, code in blocks:
+        source = (MULTI_TENANT / name).read_text(encoding="utf-8")
+        for part in code.split("\n\n"):
+            assert any(textwrap.indent(part.strip("\n"), " " * width) in source for width in range(16)), (name, part)
 
 
 def test_testing_guide_examples_pass(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually, find_free_ports, tq
 from tests.support.certificates import Signer
 from tests.tools.docs import protoset
-from tq import Client
+from tq import Client, TaskSpec
 from tq.client.operations.streams import Part, encode_part
 from tq.config import parse_address
 
@@ -326,3 +326,10 @@ def test_port_in_use_is_reported(sandbox: Sandbox, broker: Broker) -> None:
     other.start()
     assert other.wait(20) == 1
     assert "grpc.listen" in other.tail()
+
+
+def test_task_lists_the_tasks_that_await_it(proto: Any, stub: Stub, broker: Broker, queue: str) -> None:
+    with Client(broker.address) as client:
+        parent = client.submit("parent", queue=queue).id
+        child = client.submit_spec(TaskSpec("child", b"", queue, kept_for=parent)).id
+    assert stub.GetTask(proto.GetTaskRequest(id=child)).awaited_by == [parent]

@@ -1,0 +1,1 @@
+"""A multi-tenant service that processes documents."""
