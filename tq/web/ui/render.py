@@ -309,6 +309,7 @@ AUDIT_ACTIONS: Final = {
     "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
     "cluster.replace": "replaced node", "tasks.resolve": "resolved paused tasks", "tasks.signal": "sent signal",
     "limit.set": "overrode limit", "limit.unset": "unset limit", "limit.pause": "paused limit", "limit.resume": "resumed limit",
+    "hook.remove": "removed hook",
 }  # fmt: skip
 
 
