@@ -141,7 +141,9 @@ def _number(expression: Any, modules: griffe.ModulesCollection) -> float | None:
         left, right = _number(expression.left, modules), _number(expression.right, modules)
         return None if left is None or right is None else OPERATORS[expression.operator](left, right)
     if isinstance(expression, (griffe.ExprName, griffe.ExprAttribute)) and expression.canonical_path.startswith("tq."):
-        constant = modules[expression.canonical_path]
+        # Griffe mistakes the module ``limits`` for a member of the same name, such as ``TaskSpec.limits``.
+        is_limit = str(expression).startswith("limits.")
+        constant = modules[f"tq.{expression}" if is_limit else expression.canonical_path]
         return _number(constant.value, modules) if constant.is_attribute else None
     if isinstance(expression, str) and expression.replace(".", "", 1).isdigit():
         return float(expression) if "." in expression else int(expression)
