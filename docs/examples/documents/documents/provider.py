@@ -40,6 +40,7 @@ class Provider:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:  # noqa: TID251  # Tests pass another clock.
         self.unavailable_until = 0.0
         self.rejected = 0
+        self.tokens_used = 0
         self.prompts: list[str] = []
         self.batch_sizes: list[int] = []
         self._clock = clock
@@ -73,3 +74,4 @@ class Provider:
                 self.rejected += 1
                 raise TooManyRequests(wait_s)
             window.append((now, tokens))
+            self.tokens_used += tokens

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from documents.provider import Provider, TooManyRequests
-from tq import App, Priority, Snooze, TaskHandle, step
+from tq import App, Fatal, Priority, Snooze, TaskHandle, group, step
 
 app = App()
 llm = Provider()  # allows 600 requests and 200,000 tokens per minute
@@ -23,12 +25,31 @@ def summarize(text: str) -> str:
     return reply.text
 
 
+@app.batch_task(size=64, wait=2, limits=[requests, tokens.cost(lambda item: len(item) / 4)])
+def embed(texts: list[str]) -> list[list[float] | Exception]:
+    try:
+        reply = llm.embed(texts)
+    except TooManyRequests as error:
+        raise Snooze(error.retry_after, pause=requests) from error
+    tokens.used(reply.total_tokens)
+    return [Fatal("the provider rejected this text") if vector is None else vector for vector in reply.vectors]
+
+
+@dataclass
+class Indexed:
+    summary: str
+    vectors: list[list[float]]
+
+
 @app.durable_task(limits=[daily.per(lambda tenant: tenant)], fair_key=lambda tenant: tenant)
-def index(tenant: str, text: str, priority: int) -> str:
-    return summarize(text)
+def index(tenant: str, text: str, priority: int) -> Indexed:
+    summary = summarize(text)
+    embed_chunk = embed.options(priority=priority, fair_key=tenant)  # child tasks inherit no options
+    vectors = group(embed_chunk.task(chunk) for chunk in text.split("\n\n")).result()
+    return Indexed(summary, vectors)
 
 
-def submit(tenant: str, text: str, *, is_paid: bool) -> TaskHandle[str]:
+def submit(tenant: str, text: str, *, is_paid: bool) -> TaskHandle[Indexed]:
     priority = Priority.HIGH if is_paid else Priority.LOW
     return index.options(priority=priority).submit(tenant, text, priority)
 

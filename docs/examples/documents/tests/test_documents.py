@@ -1,4 +1,4 @@
-"""Tests for the limits. They use virtual time, so minutes and days pass immediately."""
+"""Tests for the limits and batches. They use virtual time, so minutes and days pass immediately."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from documents.tasks import submit
 
 from tq.testing import MemoryBroker, memory_broker
 
-LONG = "word " * 6_000  # 10,200 tokens, which the app estimates as 7,700
+LONG = "word " * 6_000  # 10,000 tokens, which the app estimates as 7,500
 
 
 @pytest.fixture
@@ -23,13 +23,12 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_backlog_stays_within_the_providers_limits(broker: MemoryBroker) -> None:
-    for _ in range(22):
+def test_backlog_follows_the_rate_although_estimates_are_low(broker: MemoryBroker) -> None:
+    for _ in range(12):
         submit("acme", LONG, is_paid=True)
-    broker.advance(59)
-    assert 17 <= len(tasks.llm.prompts) <= 19  # The provider allows 19 of them per minute.
-    broker.run_until_done()
-    assert (len(tasks.llm.prompts), tasks.llm.rejected) == (22, 0)
+    broker.advance(20)
+    assert 60_000 <= tasks.llm.tokens_used <= 77_000  # A third of the rate, plus at most the burst and one call
+    assert tasks.llm.rejected == 0
 
 
 def test_429_pauses_all_calls(broker: MemoryBroker) -> None:
@@ -42,13 +41,22 @@ def test_429_pauses_all_calls(broker: MemoryBroker) -> None:
     assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 4
 
 
+def test_documents_share_batches_and_a_bad_chunk_fails_alone(broker: MemoryBroker) -> None:
+    handles = [submit(tenant, "\n\n".join(["Hello"] * 35), is_paid=True) for tenant in ("acme", "globex")]
+    bad = tasks.embed.submit(" ")
+    broker.run_until_done()
+    assert tasks.llm.batch_sizes == [64, 7]
+    assert [handle.result().vectors for handle in handles] == [[[5.0]] * 35] * 2
+    assert bad.status().state == "dead"
+
+
 def test_paid_document_overtakes_free_ones_and_free_tenants_take_turns(broker: MemoryBroker) -> None:
     for _ in range(6):
         submit("hobby", f"hobby {LONG}", is_paid=False)
     broker.run_until_idle()
     submit("student", f"student {LONG}", is_paid=False)
     submit("acme", f"acme {LONG}", is_paid=True)
-    broker.run_until_done()
+    broker.advance(20)
     order = [prompt.split()[0] for prompt in tasks.llm.prompts]
     assert order[:2] == ["hobby", "acme"]
     assert "student" in order[2:5]
