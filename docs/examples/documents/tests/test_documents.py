@@ -26,8 +26,10 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryBroker]:
 def test_backlog_follows_the_rate_although_estimates_are_low(broker: MemoryBroker) -> None:
     for _ in range(12):
         submit("acme", LONG, is_paid=True)
+    start = broker.now
     broker.advance(20)
-    assert 60_000 <= tasks.llm.tokens_used <= 77_000  # A third of the rate, plus at most the burst and one call
+    allowed = 190_000 * (broker.now - start).total_seconds() / 60
+    assert allowed <= tasks.llm.tokens_used <= allowed + 3_200 + 10_200  # The burst and one call can run ahead.
     assert tasks.llm.rejected == 0
 
 
