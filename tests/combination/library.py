@@ -135,6 +135,24 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     def notify(task: Finished[Item], item: Item) -> None:
         journal.effect("notify", Item(item.slot, item.amount + task.result.amount), task.id)
 
+    # A batch function has exactly one parameter, so it does not get the new default of a later release.
+    batch_options = {
+        "queue": CHILD_QUEUE,
+        "delay": delay_s,
+        "size": 2,
+        "wait": LONG_WAIT_S[setup.broker],
+        "codec": codec,
+    }
+
+    @app.batch_task(name="embed", limits=[requests], **batch_options)
+    def embed(items: list[Item]) -> list[Item | Exception]:
+        return [
+            work("embed", item, id) if item.amount else Fatal("nothing to embed")
+            for item, id in zip(items, current().item_ids, strict=True)
+        ]
+
+    library.embed = embed
+
     def publish(item: Item) -> None:
         journal.write("streamed")
         current().stream([item.slot, "first part"])

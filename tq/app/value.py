@@ -16,6 +16,7 @@ from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.values import TaskValues, check_value_name, check_value_size
 from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
+from tq.worker.attempts.batch import BatchContext
 from tq.worker.context import CURRENT
 
 T = TypeVar("T")
@@ -76,6 +77,8 @@ class Value(Generic[T]):
             ) from error
         check_value_size(self.name, data)
         if context is not None and context.channel is not None:
+            if isinstance(context, BatchContext):
+                context.reject(f"set the value {self.name!r}")
             set_value(context, self.name, value, self.hint, content_type, data)
 
     def get(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from tq import App, Fatal, Middleware, Retry, Snooze, current, group, resource, step
+from tq import App, Fatal, Finished, JsonCodec, Middleware, Retry, Snooze, current, group, resource, step
 from tq.errors import ConfigError, InvalidRequest, TaskFailed
-from tq.testing import inline, memory_broker
+from tq.testing import cluster, inline, memory_broker
 
 TWICE = Retry(max_attempts=2)
 
@@ -89,6 +89,7 @@ def test_inline_runs_each_submission_as_a_batch(app, calls):
     assert calls == [[1], [2, 3]]
 
 
+@pytest.mark.slow
 def test_four_workers_take_full_batches_from_a_backlog(app, broker, calls):
     double = declare_double(app, calls, size=64)
     submit(double, range(64 * 9))
@@ -195,6 +196,7 @@ def test_an_outage_costs_each_item_one_attempt_and_halves_nothing(app, broker, c
     assert [handle.status().attempt for handle in handles] == [2] * 4
 
 
+@pytest.mark.slow
 def test_an_item_that_kills_its_workers_dies_alone(app, broker):
     workers = []
 
@@ -258,8 +260,9 @@ def test_middleware_wraps_the_batch_once(calls):
             calls.append(len(ctx.item_ids))
 
     app = App(worker_middleware=[Record()])
-    with inline(app := declare_double(app, [], size=3).app):
-        submit(app.tasks["double"], range(3))
+    double = declare_double(app, [], size=3)
+    with inline(app):
+        submit(double, range(3))
     assert calls == [3]
 
 
@@ -300,17 +303,88 @@ def test_an_item_can_compensate_a_step(app, broker, calls):
     assert calls == [["a", "b"]]
 
 
-def test_a_batch_cannot_run_steps(app, broker):
-    @step(name="fetch")
-    def fetch() -> None: ...
+@pytest.mark.parametrize("action", ["step", "checkpoint", "value"])
+def test_a_batch_cannot_store_anything_for_its_first_item(app, broker, action):
+    actions = {
+        "step": step(name="fetch")(lambda: None),
+        "checkpoint": lambda: current().checkpoint(b""),
+        "value": lambda: app.value("stage", int).set(1),
+    }
 
     @app.batch_task(size=1, retry=Retry(max_attempts=1))
     def wrong(numbers: list[int]) -> None:
-        fetch()
+        actions[action]()
 
     broker.run(app)
     with pytest.raises(TaskFailed, match="batch task"):
         wrong.submit(1).result()
+
+
+def test_a_batch_can_submit_tasks_and_each_item_triggers_the_hook(app, broker, calls):
+    double = declare_double(app, [], size=2)
+
+    @app.batch_task(size=2)
+    def forward(numbers: list[int]) -> None:
+        submit(double, numbers[:1])
+        double.task(numbers[1]).then(double).submit()
+
+    @app.on_finished(double, queue="default")
+    def done(task: Finished[int]) -> None:
+        calls.append(task.state)
+
+    broker.run(app)
+    submit(forward, [1, 2])
+    broker.run_until_done()
+    assert calls == ["completed"] * 3
+
+
+def test_each_item_goes_through_a_custom_codec(app, broker, calls):
+    class Reversed(JsonCodec):
+        def encode(self, value, hint):
+            content_type, data = super().encode(value, hint)
+            return f"reversed/{content_type}", data[::-1]
+
+        def decode(self, data, content_type, hint):
+            return super().decode(data[::-1], content_type.removeprefix("reversed/"), hint)
+
+    double = declare_double(app, calls, size=2, codec=Reversed())
+    broker.run(app)
+    handles = submit(double, [12, 34])
+    assert [handle.result() for handle in handles] == [24, 68]
+    assert handles[0].status().result == b"42"
+
+
+def test_each_item_has_its_own_expiry_and_result_ttl(app, broker, calls):
+    double = declare_double(app, calls)
+    broker.run(app)
+    handles = [double.options(**options).submit(1) for options in ({"expires_in": 1}, {"result_ttl": 5}, {})]
+    broker.advance(60)
+    assert states(handles) == ["expired", "completed", "completed"]
+    assert [handle.status().result for handle in handles] == [None, None, b"2"]
+
+
+@pytest.mark.slow
+def test_a_waiting_batch_survives_the_death_of_the_leader(app, calls):
+    double = declare_double(app, calls)
+    with cluster() as nodes:
+        nodes.run(app)
+        handles = submit(double, [1, 2])
+        nodes.advance(1)
+        nodes.kill(nodes.leader)
+        assert [handle.result(timeout=20) for handle in handles] == [2, 4]
+    assert calls == [[1, 2]]
+
+
+def test_a_paused_queue_holds_a_ready_batch_until_it_resumes(app, broker, calls):
+    double = declare_double(app, calls)
+    broker.run(app)
+    double.submit(1)
+    app.client.pause("default")
+    broker.advance(20)
+    assert calls == []
+    app.client.resume("default")
+    broker.advance(0.5)
+    assert calls == [[1]]
 
 
 # ---- Named limits ----

@@ -56,17 +56,18 @@ class BatchContext(Context):
             item.context.cancel(lost=lost)
 
     def checkpoint(self, data: bytes | None) -> NoReturn:
-        self._reject("save a checkpoint")
+        self.reject("save a checkpoint")
 
     def acheckpoint(self, data: bytes | None) -> NoReturn:
-        self._reject("save a checkpoint")
+        self.reject("save a checkpoint")
 
     def ensure_step_log(self) -> NoReturn:
-        self._reject("run a step, sleep durably or await a task")
+        self.reject("run a step, sleep durably or await a task")
 
-    def _reject(self, action: str) -> NoReturn:
+    def reject(self, action: str) -> NoReturn:
+        """Raise ``InvalidState`` for an action that would store something for only the first item."""
         raise InvalidState(
-            f"cannot {action} in the batch task {self.type}, because a retry can have other items. Move that work to "
+            f"cannot {action} in the batch task {self.type}, because it runs several tasks, and a retry can have other ones. Move that work to "
             "an `@app.durable_task` that submits the items."
         )
 

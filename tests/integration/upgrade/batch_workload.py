@@ -1,0 +1,10 @@
+"""A batch task whose result is the size of its batch."""
+
+from tq import App
+
+app = App()
+
+
+@app.batch_task(size=2, wait=3_600)
+async def measure(numbers: list[int]) -> list[int]:
+    return [len(numbers)] * len(numbers)
