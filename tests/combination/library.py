@@ -162,6 +162,24 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     def narrate(item: Item) -> None:
         publish(item)
 
+    def value_of(slot: str):
+        return app.value(slot, Item)
+
+    @a_step()
+    def advance(item: Item) -> None:
+        value_of(item.slot).set(item)
+        value_of(item.slot).set(Item(item.slot, item.amount * 2))
+
+    def read_value(item: Item, label: str) -> tuple[Item, int]:
+        """Return the stored value and its version. ``label`` tells the calls apart."""
+        return value_of(item.slot).get(current().id, SLOW_S), app.client.task_values(current().id, name=item.slot).version
+
+    async def aread_value(item: Item, label: str) -> tuple[Item, int]:
+        value = await value_of(item.slot).aget(current().id, SLOW_S)
+        return value, (await app.async_client.task_values(current().id, name=item.slot)).version
+
+    library.read_value = declare(step(name="read_value"))(read_value if setup.runtime == "def" else aread_value)
+
     @a_step(wait=sleep_despite_cancellation)
     def persist(item: Item) -> Item:
         return work("persist", item, current().step_id)
@@ -200,7 +218,7 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     def listen(slot: str) -> Item:
         return work("listen", library.note.receive(), current().id)
 
-    library.publish = publish
+    library.publish, library.value_of = publish, value_of
     library.note = app.signal("note", Item)
     library.approval = app.promise("approval", Item, queue=CHILD_QUEUE)
     library.shared_approval = app.promise("shared_approval", Item, queue=CHILD_QUEUE, tags=[MAY_STAY])

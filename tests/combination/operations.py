@@ -128,6 +128,23 @@ async def durable_sleep(s):
     await s.call(sleep, s.long_wait_s)
 
 
+def sets_value(*, in_step: bool) -> Operation:
+    """Set a stored value twice, and observe that the replay after a sleep does not publish it again."""
+
+    async def operation(s):
+        if in_step:
+            await s.call(s.advance, s.item)
+        else:
+            s.value_of(s.name).set(s.item)
+            s.value_of(s.name).set(s.Item(s.name, s.item.amount * 2))
+        value, version = await s.call(s.read_value, s.item, "before")
+        s.see("result", value)
+        await s.call(sleep, s.long_wait_s)
+        s.see("value unchanged", await s.call(s.read_value, s.item, "after") == (value, version))
+
+    return operation
+
+
 async def scheduled_run(s):
     """Observe the schedule. The driver starts a program that contains this operation from one."""
     s.see_stable("scheduled_at", current().scheduled_at)
@@ -152,6 +169,8 @@ OPERATIONS: dict[str, Operation] = {
     "step:uncancellable":   calls("persist"),
     "step:streaming":       calls("narrate"),
     "stream":               calls("publish"),
+    "value:recorded":       sets_value(in_step=False),
+    "value:in-step":        sets_value(in_step=True),
     "await:child":          awaits(lambda s: s.double.task(s.item)),
     "await:failing-child":  awaits(lambda s: s.refuse.task(s.item)),
     "await:chain":          awaits(lambda s: s.delegate.task(s.item).then(s.double)),

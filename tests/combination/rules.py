@@ -93,6 +93,7 @@ RULES = [
     Rule(f"{DEDUPLICATED} crash deploy:new-defaults",        Differs(("handle.outcome",)),             "durable-reference.md#steps"),
     Rule("key:unique-period crash 40-days:*",                Differs(("handle.outcome", "same task")), "guarantees.md#unique-keys"),
     Rule("step:failing plain-task",                          Differs(("error.cause",)),                "durable-reference.md#step-errors"),
+    Rule("value:recorded plain-task",                        Differs(("value unchanged",)),            "durable-reference.md#stored-values"),
     Rule("patched pause:run-new",                            Differs(("patched",)),                    "durable-execution.md#versioning"),
     Rule(f"outbox {DEDUPLICATED}",                           Differs(OUTBOX_HANDLE),                   "outbox.md#delivery"),
     Rule("outbox key:idempotency",                           Differs(WAIT_RESULT),                     "outbox.md#delivery"),

@@ -13,6 +13,7 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 import grpc
 import pytest
@@ -21,12 +22,13 @@ from google.protobuf.empty_pb2 import Empty
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually, find_free_ports, tq
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, find_free_ports, tq
 from tests.support.certificates import Signer
 from tests.tools.docs import protoset
 from tq import Client, TaskSpec
 from tq.client.operations.streams import Part, encode_part
 from tq.config import parse_address
+from tq.protocol import messages as m
 
 Stub = Any
 
@@ -61,6 +63,23 @@ def channel(broker: Broker) -> Iterator[grpc.Channel]:
 @pytest.fixture
 def stub(proto: Any, channel: grpc.Channel) -> Stub:
     return proto.TqStub(channel)
+
+
+def test_stored_values_are_followed(proto: Any, stub: Stub, broker: Broker, queue: str) -> None:
+    id = stub.SubmitTask(proto.Task(type="h", queue=queue)).id
+    session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
+    waiting = stub.GetTaskValues.future(proto.GetTaskValuesRequest(id=id, after=0, wait=30))
+    with Wire(broker.address) as wire:
+        (granted,) = stub.ClaimTasks(proto.ClaimTasksRequest(id=session.id, seq=1, wait=5)).items
+        write = [UUID(id).bytes, granted.fence, 1, "stage", "text/plain", b"paying"]
+        wire.send(m.Checkpoint(1, UUID(session.id).bytes, [], [write]))
+        assert wire.receive(1)[0].items == [0]
+    seen = waiting.result()
+    assert dict(seen.values) == {
+        "stage": proto.StoredValue(data=b"paying", content_type="text/plain", version=seen.version)
+    }
+    stub.CancelTask(proto.CancelTaskRequest(id=id, grace=0))
+    assert stub.GetTaskValues(proto.GetTaskValuesRequest(id=id, after=seen.version, wait=30)).state == "cancelled"
 
 
 def test_task_lifecycle_from_submission_to_result(proto: Any, stub: Stub, queue: str) -> None:

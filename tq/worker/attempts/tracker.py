@@ -487,6 +487,8 @@ class AttemptTracker:
             self._log_event("task paused", fields)
         elif kind == FAIL:
             self._on_failed(attempt, FailureBody.decode(body))
+        elif kind == SNOOZE and body == UPGRADE_SNOOZE_MS and self._channel and not self._channel.supports_values:
+            self.is_waiting_for_upgrade = True  # The handler was probably postponed by `values_need_upgrade`.
         if attempt.context.value_outbox is None or self.values is None:
             self._reports.add(OutcomeItem(attempt.id, fence, kind, body))
         else:

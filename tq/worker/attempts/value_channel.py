@@ -59,13 +59,12 @@ class ValueChannel:
             with LAZY_INIT_LOCK:
                 context.value_outbox = context.value_outbox or ValueOutbox()
         outbox = context.value_outbox
-        is_first = not outbox.unsent
         outbox.unsent[write.name] = write
-        # The loop may have emptied `unsent` in between. It then has writes in flight, and looks again after them.
-        if is_first:
-            self._new.append((context, outbox))
-            self.is_in_use = True
-        return is_first
+        if outbox.is_watched:
+            return False
+        self._new.append((context, outbox))
+        self.is_in_use = True
+        return True
 
     def when_stored(self, context: Context, callback: Callable[[TqError | None], None]) -> None:
         """Send the attempt's values now, and then call ``callback`` with the error of any write that was rejected."""
@@ -83,7 +82,7 @@ class ValueChannel:
         self.is_in_use = False  # Clear first, so that a write added during collection sets it again.
         while self._new:
             context, outbox = self._new.popleft()
-            self._active[context] = outbox
+            self._active[context], outbox.is_watched = outbox, True
         for pending in self.writes.drop(lambda pending: pending.context.lost):
             pending.done(None)
         for context, outbox in list(self._active.items()):
@@ -96,9 +95,12 @@ class ValueChannel:
             outbox.sent_for = 0
             for callback in stored:
                 callback(outbox.failure)
+            outbox.is_watched = False  # Clear first, so that a write added after the next line wakes the loop.
             if not outbox.unsent:
                 del self._active[context]
-            elif outbox.callbacks or now_ms >= outbox.next_send_ms:
+                continue
+            outbox.is_watched = True
+            if outbox.callbacks or now_ms >= outbox.next_send_ms:
                 outbox.next_send_ms, outbox.sent_for = now_ms + VALUES_MS, len(outbox.callbacks)
                 for name in list(outbox.unsent):
                     outbox.unacknowledged += 1

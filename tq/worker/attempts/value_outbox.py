@@ -17,6 +17,7 @@ class ValueOutbox:
 
     Attributes:
         unsent: The latest write of each name that is not queued for sending yet.
+        is_watched: Whether the event loop will look at ``unsent`` without being woken.
         unacknowledged: The number of writes that are queued or in flight.
         callbacks: The functions to call when the values are stored, oldest first.
         sent_for: How many of those callbacks wait only for the unacknowledged writes.
@@ -24,6 +25,7 @@ class ValueOutbox:
     """
 
     unsent: dict[str, ValueWrite] = attrs.Factory(dict)
+    is_watched: bool = False
     unacknowledged: int = 0
     next_send_ms: int = 0
     callbacks: list[Callable[[TqError | None], None]] = attrs.Factory(list)

@@ -481,8 +481,9 @@ class StepLog:
         with self._lock:
             self.check_open()
             self.running[call] = (call.key, call.name, self.now_ms)
+            # The replay need not have ended, because an operator can allow a step to run in the middle of it.
             if self.values is not None:
-                self.record_deferred_values()
+                self.values.record_deferred()
             # If a stored result with this name goes unused, the step is later reported as having probably run twice.
             self._started_names.add(call.name)
 

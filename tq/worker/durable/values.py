@@ -5,7 +5,7 @@ call that finds its record publishes nothing. Unlike a step, a call never waits,
 it does not show that the task has handled an error.
 
 - A new call during a replay is *deferred*, because a later call of the same replay may supersede it. The last deferred
-  call of each name is recorded when the task continues beyond its history.
+  call of each name is recorded when a step starts, or when the task continues beyond its history.
 - A record of the function's own thread or coroutine is *outdated* if the value has been written since by code that now
   precedes the call. An example is a ``finally`` block that a retry reaches again. The call then counts as new, or the
   earlier code would have the last word.
