@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -54,6 +54,7 @@ from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.handlers import Handlers
 from tq.worker.session.backlog import BacklogProbe
 from tq.worker.session.claims import Claimer
+from tq.worker.session.feature_check import FeatureCheck
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
 from tq.worker.session.reports import REPORT_LINGER_MS, OutcomeReporter
 from tq.worker.session.retransmit import RetransmitQueue
@@ -107,7 +108,7 @@ class WorkerCore:
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
-        self._broker_features: Collection[str] = ()  # What the cluster supported when the worker last connected.
+        self._feature_check = FeatureCheck()
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
         self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
@@ -184,7 +185,7 @@ class WorkerCore:
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.side_channel.supports_values = VALUES_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
-        self._broker_features = hello.features
+        self._feature_check.on_connected(hello, now_ms)
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
@@ -372,9 +373,23 @@ class WorkerCore:
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         settings = self.settings
-        # An old broker would ignore the declaration, and the tasks would run without their limits or hooks.
-        for feature, declared in ((LIMITS_FEATURE, settings.declared_limits), (HOOKS_FEATURE, settings.declared_hooks)):
-            if declared and feature not in self._broker_features:
+        batches = rules_to_wire([(handler.type, handler.batch) for handler in self._handlers if handler.batch])
+        declared = {
+            LIMITS_FEATURE: settings.declared_limits,
+            HOOKS_FEATURE: settings.declared_hooks,
+            BATCHES_FEATURE: batches,
+        }
+        missing = [feature for feature, items in declared.items() if items and self._feature_check.lacks(feature)]
+        if missing and (recheck_ms := self._feature_check.plan_recheck()) is not None:
+            self._backoff_until_ms = recheck_ms
+            if recheck_ms <= self._clock.monotonic_ms():
+                self._drop_connection("reconnecting to check whether the cluster supports the app", features=missing)
+            return
+        for feature in missing:
+            if feature == BATCHES_FEATURE:  # An older cluster grants single items, which run as batches of one.
+                self._log_event(SINGLE_ITEMS_EVENT, {"hint": "upgrade every node, and then restart this worker"})
+                batches = []
+            else:  # An old broker would ignore the declaration, and the tasks would run without their limits or hooks.
                 self.attempts.is_waiting_for_upgrade = True
                 self._back_off(Unsupported(DECLARATION_UNSUPPORTED.format(feature=feature)))
                 return
@@ -390,20 +405,12 @@ class WorkerCore:
         messages.append(
             m.RegisterWorker(
                 self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info,
-                limits=list(settings.declared_limits) or None, hooks=hooks or None, batches=self._batches_to_declare(),
+                limits=list(settings.declared_limits) or None, hooks=hooks or None, batches=batches or None,
             )
         )  # fmt: skip
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
-
-    def _batches_to_declare(self) -> list[list[Any]] | None:
-        """Return the rules of the batch tasks. An older cluster grants single items, which run as batches of one."""
-        rules = rules_to_wire([(handler.type, handler.batch) for handler in self._handlers if handler.batch])
-        if rules and BATCHES_FEATURE not in self._broker_features:
-            self._log_event(SINGLE_ITEMS_EVENT, {"hint": "upgrade every node, and then restart this worker"})
-            return None
-        return rules or None
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
         """Append the request that closes the worker's session to ``messages``, unless it has already been sent.
@@ -479,6 +486,7 @@ class WorkerCore:
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
         self.session = None
         self._next_session_id = self._random.bytes(limits.ID_BYTES)
+        self._feature_check.on_session_lost()
         self.claimer.on_session_lost()
         self.attempts.on_all_leases_lost()
         self._reporter.drop_lost(lambda _fence: True)

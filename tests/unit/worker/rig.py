@@ -67,7 +67,7 @@ class CoreRig:
     def connect(self, ahead_ms: int = 0) -> None:
         """Complete a handshake. ``ahead_ms`` is how far the cluster's clock is ahead of the worker's."""
         time_ms = self.clock.wall_ms() + ahead_ms
-        hello = m.HelloReply(0, 1, self.features, {}, 1_000, b"C" * 16, "n1", None, "tq/test", time_ms)
+        hello = m.HelloReply(0, 1, self.features, {}, 1_000, b"C" * 16, "n1", "n1:1", "tq/test", time_ms)
         self.core.on_connected(hello)
 
     def open(self) -> m.ClaimTask:

@@ -6,12 +6,16 @@ from tq.model.enums import UNSTARTED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import FailureBody, build_failure
 from tq.worker.core import SINGLE_ITEMS_EVENT
+from tq.worker.session.feature_check import RECHECKS
 
 
 def create_rig(features, concurrency=2):
     handlers = create_handlers()
     handlers.mark_batch("t", BatchRule(4, 100))
-    return CoreRig(concurrency, handlers=handlers, features=features)
+    rig = CoreRig(concurrency, handlers=handlers, features=features)
+    for _ in range(RECHECKS):  # The next connection shows for certain which features the cluster has.
+        rig.connect()
+    return rig
 
 
 def item_grant(number, first):
