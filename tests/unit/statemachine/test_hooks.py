@@ -10,13 +10,15 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, SessionLost
-from tq.model.enums import Feature
+from tq.model.enums import JOB_CANCEL, Feature
 from tq.model.hooks import HOOK_STATES
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.views import queries
+from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.job_slices import slice_limit
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -174,6 +176,17 @@ def test_hook_whose_id_was_taken_gets_another():
     assert d.watched() == [1]
     d.complete(*d.claim()[0])
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))[0][1] is None
+
+
+def test_bulk_cancellation_takes_smaller_slices_while_hooks_exist():
+    d = HookDriver(hook())
+    d.submit(*range(1, 1_001))
+    d.submit(1_001)
+    job = d.new_operation_id()
+    d.execute(c.JobBegin(job, JOB_CANCEL, Filter().to_command()))
+    assert slice_limit(d.txn, job) == limits.JOB_SLICE_TASKS // 2
+    d.execute(c.HooksRemove("echo", ["default"]))
+    assert slice_limit(d.txn, job) == limits.JOB_SLICE_TASKS
 
 
 # ---- Retention ----

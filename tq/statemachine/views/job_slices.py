@@ -21,7 +21,8 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     """Return how many tasks the bulk job with the ID ``operation`` should process in its next log entry.
 
     This is normally JOB_SLICE_TASKS. If the job's filter searches payloads and the next tasks are large, the number is
-    reduced so that the search does not block every node for long.
+    reduced so that the search does not block every node for long. A cancellation takes half as many tasks if the
+    cluster has completion hooks, because triggering and submitting them doubles the work.
 
     The state machine also limits the bytes that one entry reads (ENTRY_READ_BYTES_MAX), but that limit is too high for
     a search. It cannot be lowered, because old logs must replay identically.
@@ -29,8 +30,10 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     raw = txn.get(Table.JOBS, operation)
     assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
     job = BulkJob.decode(raw)
+    has_hooks = job.verb == JOB_CANCEL and txn.first(Table.KEYS, keys.HOOKS, keys.prefix_end(keys.HOOKS)) is not None
+    tasks_max = limits.JOB_SLICE_TASKS // 2 if has_hooks else limits.JOB_SLICE_TASKS
     if not job.states_left or Filter.from_command(job.filter).payload is None:
-        return limits.JOB_SLICE_TASKS
+        return tasks_max
     if job.verb == JOB_CANCEL:
         rows_per_task = CANCEL_SCAN_FACTOR  # A cancellation scans this many tasks for each one that it may cancel.
         rows = txn.scan_back(Table.TASKS, b"", job.last_key or None, limits.JOB_SLICE_TASKS * CANCEL_SCAN_FACTOR)
@@ -46,4 +49,4 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     fitting = len(list(takewhile(lambda total: total <= limits.LIST_READ_BYTES_MAX, accumulate(sizes))))
     # ``fitting`` is the number of rows whose tasks stay within the size limit. One task is added, so that the job makes
     # progress even if none fits, and so that it notices when no task is left.
-    return min(fitting // rows_per_task + 1, limits.JOB_SLICE_TASKS)
+    return min(fitting // rows_per_task + 1, tasks_max)

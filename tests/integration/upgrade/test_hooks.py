@@ -1,0 +1,46 @@
+"""Completion hooks during the upgrade from 0.4.0, which has none, and after a restore."""
+
+import shutil
+
+import pytest
+
+from tests.integration.cluster.processes import ROOT, eventually, tq
+from tests.integration.cluster.test_restore import config_of
+from tests.integration.upgrade import hooked_echo, released
+from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tq import Client
+
+
+@pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)
+def test_hook_needs_an_upgraded_broker_and_watches_the_tasks_of_old_workers(sandbox, old):
+    broker = sandbox.broker(SETTINGS)
+    use_version(broker, old)
+    broker.start_ready()
+    hook_worker = sandbox.worker(broker, hooked_echo.__name__, "--queues", "hooks", name="hooks", path=[ROOT])
+    old_worker = sandbox.worker(broker, "tq.samples", name="old", path=[old.code])
+    hook_worker.start()
+    old_worker.start()
+    with Client(broker.address) as client:
+        client.wait(client.submit("echo", b"before").id, timeout=WAIT_S)
+        assert hook_worker.wait(WAIT_S) != 0
+        broker.kill()
+        use_version(broker, None)
+        broker.start_ready()
+        hook_worker.start()
+        eventually("the hook is declared", lambda: bool(client.hooks()), hook_worker, WAIT_S)
+        assert hook_worker.stop() == 0
+        # The old worker serves the task without declaring the hook, which must not remove it.
+        client.wait(client.submit("echo", b"after").id, timeout=WAIT_S)
+        backup = str(sandbox.folder / "tq.backup")
+        assert tq("backup", backup, brokers=broker.address).returncode == 0
+    broker.kill()
+    shutil.rmtree(broker.data)
+    restored = tq("restore", backup, "--config", str(config_of(broker)))
+    assert restored.returncode == 0, restored.stderr
+    broker.start_ready()
+    with Client(broker.address) as client:
+        assert [hook.queue for hook in client.hooks()] == ["default", "hooks"]
+        hook_worker.start()
+        eventually("the hook is submitted", lambda: bool(client.list(queue="hooks").tasks), broker, WAIT_S)
+        [hook] = client.list(queue="hooks").tasks
+        assert client.wait(hook.id, timeout=WAIT_S).result == b"completed after after"
