@@ -470,7 +470,7 @@ MUTANTS = (
     _broker(
         "a concurrency key allows one extra task",
         (
-            "statemachine/limits/key_limits.py",
+            "statemachine/limits/key_limit_record.py",
             "return self.running < self.effective_concurrency",
             "return self.running <= self.effective_concurrency",
         ),

@@ -122,15 +122,15 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/claim.py",
-                "first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count",
-                "first_fence = (ctx.index % 256) * limits.FENCE_ORDINALS + ctx.grant_count",
+                "fence = first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count",
+                "fence = first_fence = (ctx.index % 256) * limits.FENCE_ORDINALS + ctx.grant_count",
             ),
         ),
     ),
     Mutant(
         "fence-shared",
         "two claims in one entry use the same fencing tokens",
-        (("tq/statemachine/attempts/claim.py", "    ctx.grant_count += len(ids)\n", ""),),
+        (("tq/statemachine/attempts/claim.py", "    ctx.grant_count += count\n", ""),),
     ),
     Mutant(
         "grant-twice",
@@ -332,8 +332,8 @@ MUTANTS = (
             ),
             (
                 "tq/worker/attempts/tracker.py",
-                "        del self.running[fence]\n",
-                "        self.running.pop(fence, None)\n",
+                "        del self.running[attempt.fence]\n",
+                "        self.running.pop(attempt.fence, None)\n",
             ),
         ),
     ),
