@@ -12,12 +12,14 @@ from tq import limits
 from tq.model import handover_record, signal_record, step_record
 from tq.model.divergence import ACTIONS, Divergence
 from tq.model.enums import FINAL_STATES, Feature, Outcome, Reason, State
+from tq.model.named_limits import CHANGES, LimitUse, Settlement, uses_to_wire
 from tq.model.task_spec import PROMISE_ID_PREFIX, Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import to_array
 from tq.statemachine.durable import pause_record, step_log, suspension_record
+from tq.statemachine.limits.limit_index import read_charges
 from tq.statemachine.schedules import crons
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views import queries
@@ -38,6 +40,13 @@ SIGNALS = ["paid", "shipped"]
 STEPS = ["charge", "refund"]
 UNIQUE_KEYS = ["u", "u", "v"]
 ID_TIME_BYTES = 6
+LIMITS = {
+    "calls": ("rate", ["2/s", "30/m", "1/s burst 3"]),
+    "daily": ("quota", ["3/10s", "5/20s"]),
+    "slots": ("concurrency", ["1", "2"]),
+}
+LIMIT_NAMES = [*LIMITS, "undeclared"]
+LIMIT_KEYS = [None, None, "x", "y"]
 SETTINGS: dict[str, list[Any]] = {
     "paused": [True, None, None], "max_length": [2, None, None], "expires_in_ms": [1_000, None],
     "finished_keep_ms": [0, 5_000, None], "dead_keep_ms": [0, None], "concurrency": [1, 2, None], "rate": ["1/s", None],
@@ -59,15 +68,17 @@ class CommandGenerator:
     """A generator of random commands from users, workers and the leader.
 
     With ``is_durable``, there are fewer tasks, and most commands concern durable execution. Each task then goes through
-    long sequences of steps, signals, pauses and runs.
+    long sequences of steps, signals, pauses and runs. With ``has_limits``, tasks and steps also use named limits. That
+    is optional because the model does not predict the exact order of their queues.
     """
 
-    outcomes = tuple(outcome for outcome in Outcome if outcome is not Outcome.LIMITED)  # See test_named_limits.py.
+    outcomes = tuple(Outcome)
 
-    def __init__(self, seed: int, nodes: Nodes, *, is_durable: bool) -> None:
+    def __init__(self, seed: int, nodes: Nodes, *, is_durable: bool, has_limits: bool = False) -> None:
         self.random = random.Random(seed)
         self.nodes = nodes
         self.is_durable = is_durable
+        self.has_limits = has_limits
         self.now_ms = START_MS
         self.made = 0
         self.seqs = dict.fromkeys((*SESSIONS, LAST), 0)
@@ -97,6 +108,8 @@ class CommandGenerator:
         types = {session: [*TYPES, *map(str, Feature)] for session in sessions}
         types[SESSIONS[1]] = [*TYPES, str(Feature.INPUTS), str(Feature.STEPS)]
         self.apply(*[c.SessionOpen(session, "w", types[session], QUEUES) for session in sessions])
+        if self.has_limits:
+            self.apply(self.declare_limits(sessions[0]))
 
     def tasks(self, *states: State) -> list[t.Task]:
         rows = indexes.read_table(self.nodes.txn, Table.TASKS)
@@ -115,6 +128,17 @@ class CommandGenerator:
     # ---- user commands -----------------------------------------------------------------------------
 
     def spec(self, parents: Sequence[bytes], id: bytes | None = None) -> Spec:
+        spec = self._spec_without_limits(parents, id)
+        if not self.has_limits or spec.promise or self.one_in(3):
+            return spec
+        uses = self.uses()  # At most two limits of a task can have a key.
+        return spec._replace(limits=uses, rate_key=None, concurrency_key=None if uses[1:] else spec.concurrency_key)
+
+    def uses(self) -> tuple[LimitUse, ...]:
+        names = sorted(self.some(LIMIT_NAMES, 2))
+        return tuple(LimitUse(name, self.pick(*LIMIT_KEYS), self.pick(0, 1, 1, 4)) for name in names)
+
+    def _spec_without_limits(self, parents: Sequence[bytes], id: bytes | None) -> Spec:
         if self.one_in(3):  # Generate a plain task
             return Spec(id or self.new_id(), self.pick(*TYPES), b"", self.pick(*QUEUES))
         kept_for = self.pick(*parents) if parents and self.one_in(4) else None
@@ -212,6 +236,8 @@ class CommandGenerator:
         start = self.spec([])._replace(unique=(key, 1))
         if not self.one_in(8):  # Otherwise the task may be unable to receive signals.
             start = start._replace(type=self.pick(*TYPES), promise=False, debounce=None, unique_ms=None)
+        elif start.debounce:  # It is invalid with a unique key, and the format of an invalid task is unspecified.
+            start = start._replace(limits=())
         unfinished = [task.id for task in self.tasks(State.WAITING, State.RUNNING)] or [start.id]
         to = self.pick(self.pick(*unfinished), self.pick(*unfinished, *self.known()), key, encode(start), encode(start))
         operation = self.new_id("o") if not self.one_in(8) else b"reused".ljust(16, b"\0")
@@ -233,6 +259,13 @@ class CommandGenerator:
         name = self.pick(*SETTINGS)
         change = [name, self.pick(*SETTINGS[name])]
         return self.audit_some(c.QueueSet(self.new_id("o"), self.pick(*QUEUES), "ana", [change]))
+
+    def change_limit(self) -> c.Command:
+        """Generate an operator's change, sometimes with a value of the wrong kind."""
+        name = self.pick(*LIMIT_NAMES)
+        kind, values = LIMITS[name if name in LIMITS and not self.one_in(8) else self.pick(*LIMITS)]
+        fields = (self.pick(*LIMIT_KEYS), kind, self.pick(*values), self.pick(0, 700, 6_000))
+        return self.audit_some(c.LimitChange(name, self.pick(*CHANGES), *fields))
 
     def cron(self) -> c.Command:
         task = self.spec([], bytes(16))._replace(
@@ -287,6 +320,26 @@ class CommandGenerator:
         fields = (session, self.seqs[session], [], self.pick(1, 5, 30))
         return c.Claim(*fields) if self.one_in(2) else c.ClaimAhead(*fields, self.random.randint(0, fields[-1]))
 
+    def declare_limits(self, session: bytes | None = None) -> c.Command:
+        declared = [[name, kind, self.pick(*values)] for name, (kind, values) in LIMITS.items() if not self.one_in(8)]
+        return c.LimitsDeclare(session or self.pick(*SESSIONS), declared)
+
+    def acquire_limits(self) -> c.Command:
+        task = self.pick(*self.tasks(State.RUNNING) or [None])
+        if task is None:
+            return self.claim()
+        uses = [] if self.one_in(10) else uses_to_wire(self.uses())
+        return c.LimitsAcquire(task.id, task.fence, self.pick(2, 3, 4), uses, "step", not self.one_in(3))
+
+    def settle_limits(self) -> c.Command:
+        items = []
+        for task in self.some(self.tasks(State.RUNNING), 2):
+            number = self.pick(self.random.randrange(5), *read_charges(self.nodes.txn, task.id))
+            used = [[name, self.pick(0, 3, 40)] for name in self.some(LIMIT_NAMES, 3)]
+            pause = self.pick(None, None, None, [self.pick(*LIMIT_NAMES), self.pick(*LIMIT_KEYS), 800])
+            items.append(Settlement(task.id, task.fence, number, used, self.one_in(4), pause).to_wire())
+        return c.LimitsSettle(items)
+
     def report(self) -> c.Command:
         items = [[task.id, task.fence, *self.outcome(task)] for task in self.some(self.tasks(State.RUNNING), 5)]
         return c.Report(SESSIONS[0], items, self.random.getrandbits(32))
@@ -299,7 +352,12 @@ class CommandGenerator:
         if self.is_durable:
             likely = [Outcome.COMPLETE] * 2 + [Outcome.WAIT, Outcome.CONTINUE] * 4
             likely += [Outcome.PAUSE] * 8 if self.step_count(task) else []
-        outcome = self.pick(*[outcome for outcome in (*likely, *Outcome) if outcome in self.outcomes])
+        if any(charge.charged_ms is None for charge in read_charges(self.nodes.txn, task.id).values()):
+            likely = [Outcome.LIMITED] * 20
+        elif task.named is not None and task.named.snooze_ms:
+            likely = [Outcome.SNOOZE] * 20
+        possible = [outcome for outcome in self.outcomes if self.has_limits or outcome is not Outcome.LIMITED]
+        outcome = self.pick(*[outcome for outcome in (*likely, *Outcome) if outcome in possible])
         bodies: dict[Outcome, Callable[[], Any]] = {
             Outcome.COMPLETE: lambda: ["t", b"r"],
             Outcome.FAIL: lambda: [["E", "m", "t"], self.one_in(3), None, *self.pick([], [], [True], [False])],
@@ -308,6 +366,7 @@ class CommandGenerator:
             Outcome.WAIT: lambda: self.wait(task),
             Outcome.PAUSE: lambda: self.divergence(self.step_count(task)).to_body(),
             Outcome.CONTINUE: lambda: ["t", b"run %d" % task.fence],
+            Outcome.LIMITED: lambda: [self.pick([], [], uses_to_wire(self.uses())), self.pick(None, self.wait(task))],
         }
         return int(outcome), bodies.get(outcome, lambda: None)()
 
@@ -419,6 +478,11 @@ class CommandGenerator:
             self.complete_promise: (2, 1), self.set_queue: (2, 0.5), self.cron: (2, 0.1), self.lose: (2, 1),
             self.administer: (3, 0.1), self.configure: (1, 0.5), self.resend: (1, 3), self.hold_undos: (1, 1),
         }  # fmt: skip
+        if self.has_limits:
+            weights |= {
+                self.claim: (12, 14), self.acquire_limits: (10, 12), self.settle_limits: (5, 5),
+                self.change_limit: (3, 3), self.declare_limits: (1, 1),
+            }  # fmt: skip
         (generate,) = self.random.choices(list(weights), [weight[self.is_durable] for weight in weights.values()])
         return generate()
 
@@ -455,6 +519,7 @@ class CommandGenerator:
             idle = 0 if commands or items else idle + 1
             if idle:
                 self.now_ms = max(self.now_ms, self.next_ms(BACKGROUND_TIMERS | {Timer.UNIQUE}) or 0)
+                self.now_ms += limits.MINUTE_MS * self.has_limits  # A shared limit opens without a timer.
             assert idle < 3, "some tasks wait forever"
 
     def end_waits(self) -> list[c.Command]:
@@ -480,6 +545,8 @@ class CommandGenerator:
         default = [[name, None] for name in SETTINGS]
         ends = [c.QueueSet(self.new_id("o"), queue, "ana", default) for queue in QUEUES]
         self.apply(c.SettingsSet(30_000, 3, 0, 0, 0, 0), c.SessionClose(LAST), *ends)
+        if self.has_limits:
+            self.apply(*[c.LimitChange(name, "unset", key) for key in LIMIT_KEYS[::-1] for name in LIMIT_NAMES])
         while (next_ms := self.next_ms()) is not None or queries.has_workflow_work(self.nodes.txn):
             self.now_ms = max(self.now_ms + limits.HOUR_MS, next_ms or 0)
             self.apply(*self.due(500, is_all=True), c.NotesExpire(500))

@@ -15,6 +15,8 @@ from tests.simulation.statemachine import indexes, model_crons, model_notes, que
 from tests.simulation.statemachine.model import Model, StaleOrAlready
 from tq.errors import TqError, from_wire
 from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
+from tq.model.named_limits import GrantedLimits
+from tq.model.positions import GRANT_LIMITS, GRANT_SPEC
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
@@ -50,9 +52,8 @@ class Harness:
             self.model.retention.stored_tombstones = indexes.read_tombstones(self.store.txn)
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
-        expected_responses = self.model.apply(
-            self.index, self.time_ms, commands, lambda position: self._finish_job(commands[position], answers[position])
-        )
+        self.model.choices.requests = self._chosen_requests(commands, answers)
+        expected_responses = self.model.apply(self.index, self.time_ms, commands, answers)
         for queue in list(self.model.fairness.next_ordinals):
             if self.machine.queue_number(queue) is None:
                 self.model.fairness.forget(queue)
@@ -99,6 +100,7 @@ class Harness:
         query_checks.check(self.store.txn, self.model, self.machine.settings)
         model_crons.check(self.store.txn, self.model)
         model_notes.check(self.store.txn, self.model)
+        self.model.named_limits.check(self.store.txn)
 
     def expected_view(self, id: bytes) -> dict[str, Any]:
         task = self.model.tasks[id]
@@ -140,10 +142,16 @@ class Harness:
                 assert earliest <= due <= latest, f"{id!r} waits until {due}, not {earliest} to {latest}"
                 self.model.adopt_due_time(id, due)
 
-    def _finish_job(self, command: c.Command, answer: Any) -> None:
-        is_finished = isinstance(answer, list) and isinstance(command, c.JobStep) and answer[4]
-        if is_finished and command.operation in self.model.jobs:
-            self.model.check_job_finished(command.operation)
+    def _chosen_requests(self, commands: Sequence[c.Command], answers: list[Any]) -> dict[bytes, Any]:
+        """Return the step's request with which each reported task is queued, or has started again in this entry."""
+        requests = {}
+        for command, answer in zip(commands, answers, strict=True):
+            if type(command) is c.Report:
+                requests |= {id: indexes.read_request(self.store.txn, id) for id, *_ in command.items}
+            elif isinstance(command, c.Claim) and isinstance(answer, list):
+                for grant in filter(lambda grant: len(grant) > GRANT_LIMITS, answer):
+                    requests[parse(grant[GRANT_SPEC]).id] = GrantedLimits.from_wire(grant[GRANT_LIMITS]).prepaid
+        return requests
 
     def _queue_id(self, queue: str) -> bytes:
         """Return the ID that a queue's timers use. The state machine assigns it, so the model cannot know it."""

@@ -76,6 +76,13 @@ def read_mailbox(txn: ReadTxn, id: bytes) -> list[mailbox.Message]:
     return signals
 
 
+def read_request(txn: ReadTxn, id: bytes) -> tuple[Any, ...]:
+    """Return the named limits of the step for which a task waits."""
+    raw = txn.get(Table.TASKS, id)
+    named = raw and t.unpack(id, raw).named
+    return named.request if named else ()
+
+
 def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
     """Return a task's history rows."""
     raw = txn.get(Table.TASKS, id)
@@ -231,8 +238,9 @@ def check_sessions(txn: ReadTxn, model: Model) -> None:
 
 def check_order(txn: ReadTxn, model: Model) -> None:
     """Compare the timers, unique keys, idempotency keys and queue order with the model."""
-    timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] in _MODELLED_TIMERS]
-    expected = [(int(kind), time, id) for kind in _MODELLED_TIMERS for time, id in model.timers(kind)]
+    kinds = _MODELLED_TIMERS - ({Timer.QUEUE_LIMIT} if model.choices.queues else set())
+    timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] in kinds]
+    expected = [(int(kind), time, id) for kind in kinds for time, id in model.timers(kind)]
     assert read_tombstones(txn) == {id: until for until, id in model.timers(Timer.TOMBSTONE)}
     for id, tombstone in model.tombstones.items():
         if tombstone.submitted is not None and tombstone.until > model.time:
@@ -246,10 +254,12 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     assert idempotency_keys == {keys.idempotency(key): id for key, id in model.idempotency.items()}, "idempotency keys"
 
     by_line: dict[bytes, list[bytes]] = {}
-    for key, id in read_table(txn, Table.READY):
+    predicted = {id for id, task in model.tasks.items() if task.spec.queue not in model.choices.queues}
+    ready = [(key, id) for key, id in read_table(txn, Table.READY) if id in predicted]
+    for key, id in ready:
         by_line.setdefault(key[: keys.READY_PAIR.size], []).append(id)
-    shown = model.key_limits.ready_ids()
-    assert {id for _, id in read_table(txn, Table.READY)} == shown, "who can be granted now"
+    shown = model.key_limits.ready_ids() & predicted
+    assert {id for _, id in ready} == shown, "who can be granted now"
     pending = [(model.tasks[id].position, id) for id in shown]
     entered = sorted(pending)
     for line in by_line.values():

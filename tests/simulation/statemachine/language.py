@@ -6,9 +6,9 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
 
     submit [atomic] NAME [type= queue= payload= priority= delay= not_before=+5s expires= timeout= deadline= attempts=
            backoff=5s jitter=20% unique= during=pending for=1m debounce=KEY:5s:1m key= tags=a,b headers=k:v result_ttl= id= after=a,b:failure,c:done takes=a:PARAMETER,b
-           order= slots=KEY:2 rate=KEY:10/s fair= kept_for=TASK promise in=GROUP step_of=GROUP] | NAME ... | group NAME [name= | more] [open=1h in=GROUP by=TASK] ...
+           order= slots=KEY:2 rate=KEY:10/s limits=USES fair= kept_for=TASK promise in=GROUP step_of=GROUP] | NAME ... | group NAME [name= | more] [open=1h in=GROUP by=TASK] ...
     submit-raw HEX
-    open|close SESSION [types=a,b queues=a,b name= key=]
+    open|close SESSION [types=a,b queues=a,b name= key= features]
     claim SESSION [max=1 seq=N queues=a,b slots=N]                seq counts by itself; seq=same repeats
     complete|fail|release|snooze|cancelled|unstarted NAME [fence=N.M by=SESSION result= error= permanent futile unmet after=] | NAME ...
     wait NAME [for=a,b:own until=+5s stuck fence=N.M] | NAME ...
@@ -30,6 +30,9 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     key-create NAME [id= secret= can=submit,read queues= expires= rate= by=]  ·  key-revoke NAME  ·  key-rotate NAME secret= [keep=]
     cron NAME [at="0 3 * * *" overlap= misfire= jitter= op= TASK OPTION=]  ·  cron-remove|cron-resume NAME  ·  cron-pause NAME [reason=]
     cron-run NAME id=TASK  ·  tick|move NAME rev= time=+5s [next=+10s id=TASK missed=]  ·  declare SESSION NAME=EXPRESSION ...
+    limits SESSION NAME=KIND:VALUE ...  ·  limit set|unset|pause|resume NAME [key= to=KIND:VALUE for=]
+    acquire NAME limits=USES [number=2]  ·  settle NAME [number=2 used=USES unused pause=NAME for=]
+    limited NAME [adopt=USES]                                      USES: NAME[/KEY][:COST],...
     audited BY ADDRESS COMMAND
     note WHAT [by=]
 
@@ -43,7 +46,8 @@ from typing import Any
 
 from tq import limits
 from tq.model import task_spec
-from tq.model.enums import JOB_OPERATIONS, Outcome, State
+from tq.model.enums import JOB_OPERATIONS, Feature, Outcome, State
+from tq.model.named_limits import LimitUse, Settlement, uses_to_wire
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import to_array
@@ -57,6 +61,7 @@ OUTCOMES = {
     "cancelled": Outcome.CANCELLED,
     "unstarted": Outcome.UNSTARTED,
     "wait": Outcome.WAIT,
+    "limited": Outcome.LIMITED,
 }
 TYPE_DEFAULT = "echo"
 
@@ -98,6 +103,12 @@ def parse_key_limit(text: str | None, kind: Any, nothing: Any) -> Any:
         return None
     key, _, number = text.partition(":")
     return key, kind(number) if number else nothing
+
+
+def parse_uses(text: str | None) -> tuple[LimitUse, ...]:
+    """Parse ``name``, ``name/key`` or either with ``:cost``, separated by commas."""
+    matches = [re.fullmatch(r"(\w+)(?:/(\w+))?(?::(\d+))?", word) for word in text.split(",")] if text else []
+    return tuple(sorted(LimitUse(match[1], match[2], int(match[3] or 1)) for match in matches))
 
 
 def parse_debounce(text: str | None) -> Any:
@@ -192,7 +203,8 @@ class ScriptParser:
                 return c.Submit([bytes.fromhex(name) for name in names])
             case "open":
                 types, queues = words.take("types", TYPE_DEFAULT), words.take("queues", "default")
-                fields = (ids[0], words.take("name", names[0]), types.split(","), queues.split(","))
+                features = list(map(str, Feature)) if words.take_flag("features") else []
+                fields = (ids[0], words.take("name", names[0]), types.split(",") + features, queues.split(","))
                 key = words.take("key")
                 return c.SessionOpen(*fields) if key is None else c.KeySessionOpen(*fields, key_id(key))
             case "run-again":
@@ -293,11 +305,29 @@ class ScriptParser:
                     [name, {"expression": words.take(name), "task": task}] for name in list(words.pairs)
                 ]
                 return c.CronsDeclare(ids[0], declarations)
+            case "limits" | "limit" | "acquire" | "settle":
+                return self.named_limits(verb, words)
             case "note":
                 return c.AuditNote(words.take("by", "ana"), "127.0.0.1:5", names[0], [], "")
             case "form":
                 return c.ClusterForm(ids[0], names[0])
         raise AssertionError(f"unknown command: {verb}")
+
+    def named_limits(self, verb: str, words: Arguments) -> c.Command:
+        if verb == "limits":
+            declarations = [[name, *words.take(name).split(":")] for name in list(words.pairs)]
+            return c.LimitsDeclare(name_id(words.names[0]), declarations)
+        if verb == "limit":
+            change, name = words.names
+            kind, value = words.take("to").split(":") if change == "set" else (None, None)
+            return c.LimitChange(name, change, words.take("key"), kind, value, words.take_ms("for", 0))
+        id = name_id(words.names[0])
+        charge = (id, self.fences[id], int(words.take("number", "2")))
+        if verb == "acquire":
+            return c.LimitsAcquire(*charge, uses_to_wire(parse_uses(words.take("limits"))))
+        used = [[name, cost] for name, _key, cost in parse_uses(words.take("used"))]
+        pause = [words.take("pause"), None, words.take_ms("for")] if "pause" in words.pairs else None
+        return c.LimitsSettle([Settlement(*charge, used, words.take_flag("unused"), pause).to_wire()])
 
     def spec(self, words: Arguments) -> bytes:
         is_promise = words.take_flag("promise")
@@ -340,6 +370,7 @@ class ScriptParser:
                 concurrency_key=parse_key_limit(words.take("slots"), int, 0),
                 fair_key=words.take("fair"),
                 rate_key=parse_key_limit(words.take("rate"), str, ""),
+                limits=parse_uses(words.take("limits")),
                 promise=is_promise,
                 kept_for=None if kept_for is None else name_id(kept_for),
             )
@@ -396,6 +427,8 @@ class ScriptParser:
             until = words.take_ms("until")
             items = [[name_id(other), own == "own"] for other, _, own in pairs]
             body = [items, None if until is None else self.start_ms + until, "stuck" not in words.names]
+        elif verb == "limited":
+            body = [uses_to_wire(parse_uses(words.take("adopt"))), None]
         elif verb == "snooze":
             body = words.take_ms("delay", 60_000)
         return [id, fence, int(OUTCOMES[verb]), body]

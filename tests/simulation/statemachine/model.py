@@ -7,7 +7,8 @@ and ``test_scripts.py`` on every script. The model has the rules of the newest l
 limit on the number of finished tasks, and the slices into which large amounts of work are divided.
 
 The specification does not fix the value of a jittered backoff, so the model stores its bounds (``Task.due_bounds``).
-The harness checks the real backoff against them and passes it to the model with ``settle``.
+The harness checks the real backoff against them and passes it to the model with ``settle``. ``model_choices.py`` treats
+the head starts of named limits in a similar way.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any
 import cbor2
 
 from tests.simulation.statemachine import model_records
+from tests.simulation.statemachine.model_choices import Choices
 from tests.simulation.statemachine.model_continue import continue_as_new
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
@@ -31,6 +33,7 @@ from tests.simulation.statemachine.model_groups import Groups
 from tests.simulation.statemachine.model_inputs import Inputs
 from tests.simulation.statemachine.model_key_limits import KeyLimits, keys_of
 from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
+from tests.simulation.statemachine.model_named_limits import NamedLimits, TaskLimits, needs_of
 from tests.simulation.statemachine.model_notes import Notes
 from tests.simulation.statemachine.model_pauses import Pause, Pauses
 from tests.simulation.statemachine.model_rates import QueueLimits
@@ -56,6 +59,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.model.enums import FINAL_STATES, Feature, Outcome, ReportOutcome, State, SubmitOutcome
+from tq.model.named_limits import Settlement
 from tq.model.task_spec import UNIQUE_PENDING, Retry, Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -91,7 +95,7 @@ class StaleOrAlready(list[Any]):
     """A stale response to a report, for which ALREADY is also acceptable."""
 
 
-@dataclass
+@dataclass(eq=False)
 class Task:
     spec: Spec
     raw: bytes
@@ -152,6 +156,7 @@ class Task:
     outlived_ids: set[bytes] = field(default_factory=set)  # Items that a finished run did not hand over
     own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
     first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
+    limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
 
     @property
     def id(self) -> bytes:
@@ -169,6 +174,7 @@ class Task:
             Feature.INPUTS: self.spec.inputs,
             Feature.STEPS: self.step_log or is_durable,
             Feature.DURABLE: is_durable,
+            Feature.LIMITS: self.limits and (self.limits.own or self.limits.request),
         }
         return frozenset(feature for feature, is_needed in needs.items() if is_needed)
 
@@ -246,6 +252,8 @@ class Model:
         self.queue_limits = QueueLimits(self)
         self.groups = Groups(self)
         self.key_limits = KeyLimits(self)
+        self.named_limits = NamedLimits(self)
+        self.choices = Choices(self)
         self.fairness = Fairness(self)
         self.waits = Waits(self)
         self.undos = Undos(self)
@@ -259,17 +267,21 @@ class Model:
 
     # ---- entries -----------------------------------------------------------------------------------
 
-    def apply(self, index: int, time_ms: int, commands: Iterable[c.Command], after: Callable[[int], None]) -> list[Any]:
-        """Apply one entry and return its responses. ``after`` is called with the position of each applied command."""
+    def apply(self, index: int, time_ms: int, commands: Iterable[c.Command], actual: list[Any]) -> list[Any]:
+        """Apply one entry and return its responses. The ``actual`` responses decide what the specification does not."""
         assert index > self.index
         self.index = index
         self.time = max(self.time, time_ms)  # Log time never runs backwards
         self.ordinal = self.grants = 0
         self.key_limits.expire_unused()
+        self.named_limits.begin_entry()
         answers = []
-        for position, command in enumerate(commands):
+        for command, response in zip(commands, actual, strict=True):
+            self.choices.response = response
             answers.append(self._command(command))
-            after(position)
+            is_finished = isinstance(command, c.JobStep) and isinstance(response, list) and response[4]
+            if is_finished and command.operation in self.jobs:
+                self.check_job_finished(command.operation)
         self.groups.finish()
         self.queue_limits.set_timers()
         return answers
@@ -313,6 +325,14 @@ class Model:
                     if item[4] is not None and not self._is_undo(item[4], item[0]):
                         return InvalidRequest("")
                 return [self.time, [self.append_step(*item) for item in command.items]]
+            case c.LimitsDeclare():
+                return self.named_limits.declare(command)
+            case c.LimitChange():
+                return self.named_limits.change(command)
+            case c.LimitsAcquire():
+                return self.named_limits.acquire(command)
+            case c.LimitsSettle():
+                return [self.time, [self.named_limits.settle(Settlement(*item)) for item in command.items]]
             case c.UndosHold():
                 for id in command.ids:
                     if id in self.tasks:
@@ -406,6 +426,8 @@ class Model:
                 what = ("tasks.retry", "tasks.purge", "tasks.cancel")[inner.verb]
             elif isinstance(inner, c.CronPause):
                 what = "cron.pause" if inner.is_paused else "cron.resume"
+            elif isinstance(inner, c.LimitChange):
+                what = f"limit.{inner.change}"
             self.keys.audit(self.time, command, what, answer)
         return answer
 
@@ -541,6 +563,8 @@ class Model:
         self.fairness.submit(spec)
         self.key_limits.configure(spec)
         self.key_limits.hold(spec)
+        if spec.limits:
+            self.named_limits.attach(task).own = spec.limits
         if spec.depends_on:  # Dependencies need no worker support.
             task.raw = encode(parse(raw)._replace(depends_on=(), inputs=()))
         if spec.idempotency_key is not None:
@@ -587,11 +611,13 @@ class Model:
     # ---- states ------------------------------------------------------------------------------------
 
     def to_pending(self, task: Task, place: tuple[int, int] | None = None) -> None:
-        task.position = self.fairness.assign_position(task) or place or (self.index, self.ordinal)
+        if task.limits is None or task.limits.own_delay is None:  # A task that has paused a limit keeps its position.
+            task.position = self.fairness.assign_position(task) or place or (self.index, self.ordinal)
         task.state, task.due, task.due_bounds = State.PENDING, None, None
         task.ready_since = self.time
         self.ordinal += 1
         self.key_limits.pending(task)
+        self.named_limits.pending(task)
 
     def to_scheduled(self, task: Task, due: int | None, bounds: tuple[int, int] | None = None) -> None:
         task.state, task.due, task.due_bounds = State.SCHEDULED, due, bounds
@@ -600,6 +626,7 @@ class Model:
         task.state, task.reason, task.ended = state, reason, self.time
         task.checkpoint = task.order_position = task.pause = None
         self.key_limits.release_debounce_key(task)
+        self.named_limits.finish(task)
         task.cancelling = False
         task.due = task.due_bounds = task.expires = task.deadline = None
         task.is_held = self.inputs.has_consumer(task.spec.id)
@@ -633,6 +660,7 @@ class Model:
         if what is not None:
             task.history.append((task.fence, task.attempt, what))
         self.key_limits.stop(task)
+        self.named_limits.stop(task, what)
         task.session = task.timeout = task.grace = None
 
     # ---- sessions and claims -----------------------------------------------------------------------
@@ -655,6 +683,7 @@ class Model:
             if task.state is State.RUNNING and task.session == session:
                 then(task)
         self.crons.on_session_end(session)
+        self.named_limits.on_session_end(session)
 
     def claim(self, command: c.Claim) -> Any:
         session = self.sessions.get(command.session)
@@ -674,7 +703,11 @@ class Model:
         granted: list[tuple[bytes, int]] = []
         while len(granted) < capacity:
             passed = dict(self.fairness.grants_while_overdue)
-            task = self._next_task(session, queues)
+            if self.choices.queues.isdisjoint(queues):
+                task = self._next_task(session, queues)
+            else:
+                ready = self._ready_tasks(session, queues)
+                task = self.choices.next_task(ready, queues, len(granted), has_slot=len(granted) < slots)
             if task is None or (len(granted) >= slots and not self.is_prefetchable(task)):
                 self.fairness.grants_while_overdue = passed
                 break
@@ -684,10 +717,13 @@ class Model:
             session.seq, session.granted = command.seq, granted
         return [self.grant(self.tasks[id]) for id, _ in granted]
 
-    def _next_task(self, session: Session, queues: list[str]) -> Task | None:
-        """Return the task to grant next, among those that can start now."""
-        free = {queue for queue in queues if "paused" not in self.settings(queue) and self.queue_limits.capacity(queue)}
-        ready = [
+    def _is_open(self, queue: str) -> bool:
+        return "paused" not in self.settings(queue) and self.queue_limits.capacity(queue) > 0
+
+    def _ready_tasks(self, session: Session, queues: list[str]) -> list[Task]:
+        """Return the tasks that can start now."""
+        free = set(filter(self._is_open, queues))
+        return [
             task
             for task in self.tasks.values()
             if task.state is State.PENDING
@@ -695,27 +731,32 @@ class Model:
             and task.spec.type in session.types
             and task.features <= set(session.types)
             and self.key_limits.can_start(task)
+            and self.named_limits.may_start(needs_of(task))
         ]
-        late = (
-            self.fairness.pick_aged_task(ready, [queue for queue in dict.fromkeys(queues) if queue in free])
-            if ready
-            else None
-        )
+
+    def _next_task(self, session: Session, queues: list[str]) -> Task | None:
+        """Return the task to grant next."""
+        ready, free = self._ready_tasks(session, queues), list(filter(self._is_open, dict.fromkeys(queues)))
+        late = self.fairness.pick_aged_task(ready, free) if ready else None
         return late or min(
             ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.position), default=None
         )
 
     def is_prefetchable(self, task: Task) -> bool:
-        is_limited = task.spec.order_key is not None or keys_of(task.spec)
+        is_limited = task.spec.order_key is not None or keys_of(task.spec) or task.limits is not None
         return (
             has_prefetchable_options(task)
             and not is_limited
             and not self.settings(task.spec.queue).keys() & {"concurrency", "rate"}
         )
 
-    def _holds(self, session: bytes, id: bytes, fence: int) -> bool:
+    def running_task(self, id: bytes, fence: int) -> Task | None:
         task = self.tasks.get(id)
-        return task is not None and task.state is State.RUNNING and task.session == session and task.fence == fence
+        return task if task is not None and task.state is State.RUNNING and task.fence == fence else None
+
+    def _holds(self, session: bytes, id: bytes, fence: int) -> bool:
+        task = self.running_task(id, fence)
+        return task is not None and task.session == session
 
     def _start(self, task: Task, session: bytes) -> None:
         task.state = State.RUNNING
@@ -727,6 +768,7 @@ class Model:
         self.grants += 1
         self.queue_limits.start(task)
         self.key_limits.start(task)
+        self.named_limits.start(task)
         self.key_limits.release_debounce_key(task)
         self.fairness.start(task)
 
@@ -736,6 +778,8 @@ class Model:
         more = [*(checkpoint or [None]), task.spec.inputs] if task.spec.inputs else checkpoint
         if task.step_log:
             more = [*(checkpoint or [None]), task.spec.inputs or None, self.time]
+        if Feature.LIMITS in task.features:
+            more = [*more, *[None] * (3 - len(more)), [task.limits.own, task.limits.request]]
         return [
             task.raw,
             task.attempt,
@@ -762,7 +806,8 @@ class Model:
             return ReportOutcome.APPLIED
         before, stale = task.reports.get(fence), [ReportOutcome.STALE, task.state]
         latest = {Outcome.WAIT: task.awaited, Outcome.PAUSE: task.pause and (task.pause.fence, task.pause.body)}
-        if latest.get(reported) == (fence, body):
+        is_released = reported is Outcome.LIMITED and task.awaited is not None and task.awaited[0] == fence
+        if is_released or latest.get(reported) == (fence, body):
             return ReportOutcome.ALREADY
         if before is None or before[0] != reported:
             return stale
@@ -824,6 +869,8 @@ class Model:
             self.snooze(task, body)
         elif outcome is Outcome.WAIT:
             self.waits.wait(task, body)
+        elif outcome is Outcome.LIMITED:
+            self.named_limits.release(task, body)
         elif outcome is Outcome.PAUSE and not task.cancelling:
             self.pauses.pause(task, body)
         elif outcome is Outcome.CONTINUE and not task.cancelling:
@@ -861,6 +908,8 @@ class Model:
 
     def release(self, task: Task, what: str = "released", *, keeps_position: bool = False) -> None:
         """Release a task without counting the attempt."""
+        if keeps_position and not task.cancelling:
+            self.named_limits.refund(task)
         self.end_lease(task, what)
         task.attempt -= 1
         if not task.cancelling:
@@ -869,6 +918,7 @@ class Model:
         if keeps_position and not task.cancelling:
             self.fairness.keep_position(task)
             task.state = State.PENDING
+            self.named_limits.pending(task)
         else:
             self._requeue(task)
 
@@ -888,11 +938,11 @@ class Model:
             self.to_final(task, State.CANCELLED)
         else:
             task.snoozes += 1
-            self.to_scheduled(task, self.time + delay)
+            self.to_scheduled(task, self.time + max(delay, (task.limits and task.limits.own_delay) or 0))
 
     def crash(self, task: Task) -> None:
-        self.undos.hold(task)
         """Expire a lease, which counts as a crash but not as an attempt."""
+        self.undos.hold(task)
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
@@ -935,6 +985,7 @@ class Model:
             entries = [(t.due, id) for id, t in tasks if t.state is State.SCHEDULED]
         elif kind is Timer.WAKE:
             entries = [(t.due, id) for id, t in tasks if t.state is State.WAITING]
+            entries += [(t.limits.wake_at, id) for id, t in tasks if t.limits is not None]
         elif kind is Timer.EXPIRES:
             entries = [(t.expires, id) for id, t in tasks]
         elif kind is Timer.DEADLINE:
@@ -980,6 +1031,9 @@ class Model:
             return InvalidRequest("")
         if kind is Timer.CRON:
             return 0
+        has_limits = self.choices.queues or self.named_limits.configured_in
+        if has_limits and kind in (Timer.QUEUE_LIMIT, Timer.KEY_LIMIT, Timer.KEYS_SET):
+            return self.choices.response  # These timers depend on head starts, and only make tasks claimable.
         due = [id for time, id in self.timers(kind) if time <= self.time]
         if kind is Timer.TOMBSTONE:  # It is unspecified which of the due tombstones a short slice deletes.
             due.sort(key=lambda id: self.retention.stored_tombstones.get(id) == self.tombstones[id].until)

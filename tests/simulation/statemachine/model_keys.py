@@ -23,6 +23,7 @@ AUDITED_COMMANDS = {
     c.CronRemove: "cron.remove",
     c.CronPause: "cron.pause or cron.resume",
     c.CronRun: "cron.run",
+    c.LimitChange: "by its change",
     c.KeyCreate: "key.create",
     c.KeyRevoke: "key.revoke",
     c.KeyRotate: "key.rotate",

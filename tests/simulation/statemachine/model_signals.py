@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from tests.simulation.statemachine.model_named_limits import waits_for_step
 from tests.simulation.statemachine.model_records import received_signal
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, QueueFull, TqError
@@ -97,7 +98,7 @@ class Signals:
         task.signal_count += 1
         task.has_had_start_signal |= signal.start is not None
         task.mailbox.append(replace(signal, number=task.signal_count))
-        if task.reason == "asleep" and self.has_awaited(task):
+        if (task.reason == "asleep" or waits_for_step(task)) and self.has_awaited(task):
             self.model.waits.wake(task)
         return True
 

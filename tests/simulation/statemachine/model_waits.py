@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.statemachine.model_deadlocks import would_deadlock
+from tests.simulation.statemachine.model_named_limits import waits_for_step
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model.enums import FAIL, FINAL_STATES, SettleOutcome, State, SubmitOutcome
@@ -61,6 +62,9 @@ class Waits:
 
     def wake(self, task: Task) -> None:
         """Make a suspended task pending, at the queue position of its last grant."""
+        if waits_for_step(task):
+            self.model.named_limits.drop_request(task)
+            return
         task.reason, task.wake_ids = None, set()
         index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
         self.model.to_pending(task, (index, (1 << 31) + ordinal))

@@ -29,6 +29,7 @@ def check(txn: ReadTxn, model: Model, settings: Settings) -> None:
             queries.get_task(txn, id, ALL_PARTS)
         assert error.value.detail["purged"] is True
     unmodelled = {Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.RETIRED_QUEUE}
+    unmodelled |= {Timer.QUEUE_LIMIT} if model.choices.queues else set()
     for kind in set(Timer) - unmodelled - ({Timer.RETENTION} if model.retention.size_limit else set()):
         waits = model.timers(kind)
         assert queries.next_due_ms(txn, kind, settings) == (waits[0][0] if waits else None), kind
@@ -93,4 +94,4 @@ def _check_numbers(txn: ReadTxn, model: Model) -> None:
         for task in sorted([task for task in queue_tasks if task.spec.id in shown], key=lambda task: task.position):
             heads.setdefault((task.spec.type, task.features, task.spec.priority), task)
         ready = [task.ready_since for task in heads.values()]
-        assert row["oldest_ready_ms"] == min(ready, default=None)
+        assert row["name"] in model.choices.queues or row["oldest_ready_ms"] == min(ready, default=None)

@@ -11,6 +11,7 @@ from tests.simulation.statemachine.language import duration_text, fence_text, id
 from tq.errors import TqError
 from tq.model import task_spec
 from tq.model.enums import JOB_OPERATIONS, EventKind, Outcome, ReportOutcome, SettleOutcome, State, SubmitOutcome
+from tq.model.named_limits import AcquireOutcome
 from tq.statemachine import commands as c
 from tq.statemachine.access import audit
 from tq.statemachine.decode import decode
@@ -102,6 +103,10 @@ class Printer:
                 return [f"{SettleOutcome(answer[0]).name.lower()}, is {state_text(answer[1])}"]
             case c.RunAgain():
                 return [f"{id_name(command.id)} {state_text(answer)}"]
+            case c.LimitsAcquire():
+                return [AcquireOutcome(answer).name.lower()]
+            case c.LimitsSettle():
+                return [f"wait {duration_text(delay_ms)}" if delay_ms else "ok" for delay_ms in answer[1]]
             case c.Advance():
                 return [f"handled {answer}"]
             case _:

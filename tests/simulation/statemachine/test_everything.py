@@ -22,6 +22,7 @@ from tq.model.task_spec import parse
 from tq.statemachine import commands as c
 from tq.statemachine import key_values
 from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log, suspension_record
 from tq.statemachine.results import ApplyResult
@@ -73,7 +74,9 @@ class ReplicaPair:
 
     def claimable(self) -> set[tuple[int, int]]:
         machine = self.machines[0]
-        return {pair for pair in machine.ready_counts if machine.queue_capacity(pair[0])}
+        # test_named_limits.py checks the notifications of gated lanes, which a shared limit may still block.
+        ready = [(queue, lane) for queue, lane in machine.ready_counts if not lane & NEEDS_LIMITS]
+        return {(queue, lane) for queue, lane in ready if machine.queue_capacity(queue)}
 
     def check(self) -> None:
         one, two = [state_digest(store.txn) for store in self.stores]
@@ -120,7 +123,7 @@ def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.Monk
         for name, value in SMALL.items():
             monkeypatch.setattr(limits, name, value)
     nodes = ReplicaPair()
-    generator = CommandGenerator(seed, nodes, is_durable=seed % 3 == 0)
+    generator = CommandGenerator(seed, nodes, is_durable=seed % 3 == 0, has_limits=seed % 8 >= 6)
     for n in range(ENTRIES):
         generator.entry()
         if n % 25 == 24:

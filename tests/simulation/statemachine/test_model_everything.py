@@ -21,15 +21,13 @@ from tq.statemachine.results import ApplyResult
 from tq.store.txn import ReadTxn
 
 LONG = bool(os.environ.get("TQ_LONG"))
-SEEDS_PER_TEST = 6
+SEEDS_PER_TEST = 8
 FIRST_SEEDS = range(0, 66 if LONG else 1, SEEDS_PER_TEST)
 ENTRIES = 200
 DRAINED_EVERY = 100
 CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
 SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6}
-# test_everything.py checks delegation against invariants, and test_named_limits.py does the same for named limits.
-UNMODELLED_OUTCOMES = {Outcome.FOLLOW, Outcome.LIMITED}
-UNMODELLED_COMMANDS = {c.Op.LIMITS_DECLARE, c.Op.LIMIT_CHANGE, c.Op.LIMITS_ACQUIRE, c.Op.LIMITS_SETTLE}
+UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation against invariants.
 
 
 class Nodes(Harness):
@@ -73,7 +71,7 @@ def run(seed: int) -> Nodes:
     with pytest.MonkeyPatch.context() as monkeypatch:
         for name, value in SMALL.items() if seed % 4 == 3 else ():
             monkeypatch.setattr(limits, name, value)
-        generator = ModelledGenerator(seed, nodes, is_durable=seed % 3 != 0)
+        generator = ModelledGenerator(seed, nodes, is_durable=seed % 3 != 0, has_limits=seed % 8 >= 6)
         for number in range(1, ENTRIES + 1):
             generator.entry()
             if number % DRAINED_EVERY == 0:
@@ -91,5 +89,5 @@ def test_every_command_matches_the_model_and_declares_its_format(first_seed: int
         print("seed", seed)
         seen += run(seed).seen
     if first_seed == 0:  # Other seeds may lack a rare command by chance.
-        expected = [*[op.name for op in c.Op if op not in UNMODELLED_COMMANDS], *map(repr, ModelledGenerator.outcomes)]
+        expected = [*[op.name for op in c.Op], *map(repr, ModelledGenerator.outcomes)]
         assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"

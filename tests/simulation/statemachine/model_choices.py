@@ -1,0 +1,54 @@
+"""The decisions that the specification leaves to the state machine, and the rules that each of them must obey.
+
+Head starts are only bounded, and they affect fair rounds and priority aging. In a queue that has had named limits, the
+model therefore does not predict a claim. It follows the actual grants, and checks that each one was allowed, that none
+overtook a task that had to start first, and that no such task was left behind.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tests.simulation.statemachine.model_named_limits import Uses, needs_of, open_requests
+from tq.model.positions import GRANT_SPEC
+from tq.model.task_spec import parse
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+
+class Choices:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.queues: set[str] = set()  # The queues whose order is not predicted
+        # The harness supplies these.
+        self.response: Any = None  # The state machine's response to the current command
+        self.requests: dict[bytes, Uses] = {}  # The request with which each task that the entry released is queued
+
+    def next_task(self, ready: list[Task], queues: list[str], count: int, *, has_slot: bool) -> Task | None:
+        """Return the task that follows ``count`` grants. ``ready`` are the tasks whose limits are all open."""
+        required = [task for task in ready if self.model.named_limits.must_start(needs_of(task), task)]
+        if count == len(self.response):
+            assert not (required and has_slot), f"the claim left {required[0].id!r} behind"
+            return None
+        id = parse(self.response[count][GRANT_SPEC]).id
+        task = self.model.tasks[id]
+        assert task in ready, f"{id!r} started although it could not"
+        if not any("wait_max_ms" in self.model.settings(queue) for queue in queues):
+            overtaken = [other.id for other in required if self._rank(other, queues) < self._rank(task, queues)]
+            assert not overtaken, f"{id!r} overtook {overtaken}"
+        return task
+
+    def _rank(self, task: Task, queues: list[str]) -> tuple[Any, ...]:
+        queue = task.spec.queue
+        is_unknown = queue in self.queues and queue in self.model.fairness.next_ordinals
+        return -task.spec.priority, queues.index(queue), () if is_unknown else task.position
+
+    def request(self, task: Task) -> Uses:
+        """Return the open request with which a released task waits, which is the one that can start first."""
+        requests, chosen = open_requests(task), self.requests.get(task.id)
+        if chosen not in requests:  # The task has dropped it within the entry, so the choice has no effect.
+            return requests[0] if requests else ()
+        limits = self.model.named_limits
+        assert limits.may_start(chosen) or not any(map(limits.must_start, requests)), "an open request was passed over"
+        return chosen
