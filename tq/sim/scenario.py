@@ -18,6 +18,7 @@ from tq.sim.checkers.history import Violation, check
 from tq.sim.checkers.history_records import parse
 from tq.sim.checkers.ledgers import FinalAccount, check_accounts
 from tq.sim.checkers.limits import KeyLimitChecker, find_leftover_limits
+from tq.sim.checkers.named_limits import NamedLimitChecker
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
 from tq.sim.checkers.replay import check_replay
@@ -37,6 +38,7 @@ from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT, KeyAdmin,
 from tq.sim.workload.event_listener import EventListener
 from tq.sim.workload.housekeeping import Housekeeper
 from tq.sim.workload.membership import MembershipChanger
+from tq.sim.workload.named_limits import LIMITS, LimitedSubmitter, LimitedWorker
 from tq.sim.workload.promises import PromiseCompleter
 from tq.sim.workload.queue_settings import QueueOperator
 from tq.sim.workload.run_again import Rerunner
@@ -68,7 +70,7 @@ class Scenario:
         """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
 
         The seed also selects the features to exercise. One seed in five changes the cluster's membership, one in three
-        ends with retention, and one in two runs durable tasks that receive signals.
+        ends with retention, and one in two runs durable tasks that receive signals. The others use named limits.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -82,6 +84,7 @@ class Scenario:
         self._final_format = 0
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
+        self.named_limits = NamedLimitChecker(LIMITS)
         self.schedules = ScheduleChecker(SCHEDULE_ACTOR, PERIOD_MS, self._record_scheduled_task)
         self.cluster.on_broker = self._watch
         self.listener = EventListener(self.workload, "l1")
@@ -107,6 +110,11 @@ class Scenario:
                 *[SignalSender(self.workload, f"s{number}") for number in range(2)],
                 *[AccountWorker(self.workload, f"d{number}") for number in range(2)],
                 AccountOperator(self.workload, "o2"),
+            ]
+        else:
+            self.actors += [
+                LimitedSubmitter(self.workload, "m1"),
+                *[LimitedWorker(self.workload, f"n{number}") for number in range(2)],
             ]
         if seed % 3 == 2:  # Its purges leave tombstones that would outlast the retention phase of other seeds.
             self.actors.append(Housekeeper(self.workload, "h1"))
@@ -285,7 +293,8 @@ class Scenario:
                 self.workload.accounts, self.accounts, forwards_to_holder=self._final_format >= RETENTION_FORMAT
             ),
             *check_permissions(entries),
-            *check_replay(entries, settings, history.reads, self.cluster.effects.digests),
+            *check_replay(entries, settings, history.reads, self.cluster.effects.digests, [self.named_limits]),
+            *self.named_limits.check_granted(self.workload.granted_steps),
         ]
 
 

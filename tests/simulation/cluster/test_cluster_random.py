@@ -81,6 +81,9 @@ def test_short():
     ledger = [entry for scenario in scenarios for account in scenario.accounts for entry in account.ledger]
     for kind in (SIGNAL, RESOLUTION, RUN):
         assert sum(entry.startswith(kind) for entry in ledger) > len(scenarios), f"too few ledger entries: {kind}"
+    limit_checks = sum((scenario.named_limits.seen for scenario in scenarios), Counter())
+    for kind in ("rate", "quota", "concurrency", "step", "prepaid", "correction", "pause"):
+        assert limit_checks[kind] > 2, f"too few uses of named limits: {limit_checks}"
     missing = set(Op).difference(SPECIAL_COMMANDS, *map(committed_commands, scenarios))
     assert not missing, "add requests for these commands to tq/sim/workload/"
 

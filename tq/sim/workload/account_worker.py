@@ -6,89 +6,45 @@ An account's arguments are the ledger of its earlier runs, and its step history 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
 
-from tq.errors import from_wire
 from tq.model import signal_record, step_record
 from tq.model.divergence import Cause, Divergence
-from tq.model.enums import RUN_HEADER, Feature, Outcome, ReportOutcome
+from tq.model.enums import RUN_HEADER, Outcome, ReportOutcome
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
-from tq.protocol.grants import StepLogPage, decode_grants
+from tq.protocol.grants import GrantRow, StepLogPage
 from tq.sim.checkers.ledgers import RESOLUTION, RUN, Attempt
 from tq.sim.workload.accounts import QUEUE, SIGNAL_NAME, TYPE
-from tq.sim.workload.actor import Actor
+from tq.sim.workload.session_worker import Run, SessionWorker
 from tq.sim.workload.shared import Workload
 
 ROWS_PER_RUN: Final = 3
 SLOTS: Final = 2
-HEARTBEAT_MS: Final = 800
-CLAIM_WAIT_MS: Final = 1_000
 JSON: Final = "application/json"
 
 
 @attrs.define
-class _Run:
-    """An attempt in progress. It sends one request at a time, and resends it until it has a response."""
+class _Run(Run):
+    """An attempt of an account."""
 
     attempt: Attempt
     number: int
     earlier_entries: list[str]
     entries: list[str]  # One for each step record
-    request: tuple[Callable[[Any], None], type[m.Message], tuple[Any, ...]] | None = None
-    is_in_flight: bool = False
 
 
-class AccountWorker(Actor):
+class AccountWorker(SessionWorker[_Run]):
     """A worker for accounts."""
 
     def __init__(self, workload: Workload, name: str) -> None:
-        super().__init__(workload, name)
-        self._session, self._is_registered = self.random.bytes(16), False
-        self._claim_number, self._is_claiming = 1, False
-        self._next_heartbeat_ms = 0
+        super().__init__(workload, name, [TYPE], [QUEUE], SLOTS)
         self._log_ms = 0  # The latest log time in any reply
-        self._runs: dict[int, _Run] = {}  # By fencing token
 
-    def act(self) -> None:
-        if not self._is_registered:
-            if not self.in_flight:
-                self.request(self._on_register, m.RegisterWorker, self._session, self.name, [TYPE, *Feature], [QUEUE])
-            return
-        if self.workload.now_ms >= self._next_heartbeat_ms:
-            self._next_heartbeat_ms = self.workload.now_ms + HEARTBEAT_MS
-            leases = [[run.attempt.id, fence] for fence, run in self._runs.items()]
-            self.request(self._check_session, m.Heartbeat, self._session, leases)
-        if not self._is_claiming and len(self._runs) < SLOTS:
-            self._is_claiming = True
-            self.request(self._on_claim, m.ClaimTask, self._session, self._claim_number, [], SLOTS, CLAIM_WAIT_MS)
-        for run in [run for run in self._runs.values() if not run.is_in_flight]:
-            self._send(run)
-
-    def on_disconnect(self) -> None:
-        self._is_claiming = False
-        for run in self._runs.values():
-            run.is_in_flight = False
-
-    # ---- the session ----
-
-    def _on_register(self, reply: Any) -> None:
-        self._is_registered = isinstance(reply, m.RegisterReply)
-
-    def _check_session(self, reply: Any) -> None:
-        if self._is_registered and isinstance(reply, m.ErrorReply) and from_wire(reply.error).code == "SESSION_LOST":
-            self._session, self._is_registered = self.random.bytes(16), False
-
-    def _on_claim(self, reply: Any) -> None:
-        self._is_claiming = False
-        self._check_session(reply)
-        if not isinstance(reply, m.ClaimReply):
-            return
-        self._claim_number += 1
-        for grant in decode_grants(reply.grants):
+    def on_grants(self, grants: list[GrantRow]) -> None:
+        for grant in grants:
             spec, fence = parse(grant.spec), grant.fence
             page = None if grant.step_log is None else StepLogPage.decode(grant.step_log)
             log_ms, rows = (None, []) if page is None else (page.log_ms, page.rows)
@@ -97,13 +53,13 @@ class AccountWorker(Actor):
             self.workload.accounts.attempts.append(attempt)
             number = int(dict(spec.headers).get(RUN_HEADER, 1))
             entries = [_entry_of(row) for _time_ms, row in rows]
-            run = self._runs[fence] = _Run(attempt, number, json.loads(bytes(spec.payload)), entries)
+            run = self.runs[fence] = _Run(spec.id, fence, attempt, number, json.loads(bytes(spec.payload)), entries)
             self._choose_request(run)
 
     # ---- the task's function ----
 
     def _choose_request(self, run: _Run) -> None:
-        id, is_draining = run.attempt.id, self.workload.is_draining
+        id, is_draining = run.id, self.workload.is_draining
         if not is_draining and _diverges(run):
             name = f"{run.number}.{len(run.entries)}"
             self._report(run, Outcome.PAUSE, Divergence(len(run.entries) - 1, name, [name], Cause.BLOCKED).to_body())
@@ -122,7 +78,7 @@ class AccountWorker(Actor):
         elif self.chance(70):
             self._report(run, Outcome.FAIL, [["E", "asked to fail", ""], False, None])
         else:
-            del self._runs[run.attempt.fence]  # The lease expires, as after a crash.
+            del self.runs[run.fence]  # The lease expires, as after a crash.
 
     def _on_peek(self, run: _Run, reply: m.PeekSignalReply) -> None:
         self._log_ms = reply.time_ms
@@ -140,42 +96,24 @@ class AccountWorker(Actor):
                 run.entries.append(_entry_of(row))
                 self._choose_request(run)
             else:
-                del self._runs[run.attempt.fence]
+                del self.runs[run.fence]
 
-        item = [run.attempt.id, run.attempt.fence, len(run.entries), row, None, True]
-        run.request = (on_reply, m.Remember, (self._session, [item]))
+        item = [run.id, run.fence, len(run.entries), row, None, True]
+        run.request = (on_reply, m.Remember, (self.session, [item]))
 
     def _report(self, run: _Run, outcome: Outcome, body: Any) -> None:
         def on_reply(reply: m.ResultReply) -> None:
             is_accepted = reply.items[0] in (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
             run.attempt.has_paused = outcome is Outcome.PAUSE and is_accepted
-            del self._runs[run.attempt.fence]
+            del self.runs[run.fence]
 
-        run.request = (
-            on_reply,
-            m.TaskResult,
-            (self._session, [[run.attempt.id, run.attempt.fence, int(outcome), body]]),
-        )
-
-    def _send(self, run: _Run) -> None:
-        assert run.request is not None
-        on_success, kind, fields = run.request
-
-        def on_reply(reply: Any) -> None:
-            run.is_in_flight = False
-            if not isinstance(reply, m.ErrorReply):
-                on_success(reply)
-            elif not from_wire(reply.error).retryable:
-                del self._runs[run.attempt.fence]
-
-        run.is_in_flight = True
-        self.request(on_reply, kind, *fields)
+        run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))
 
 
 def _diverges(run: _Run) -> bool:
     """Return whether the task pauses with this history. Every try does so in the same way until it is resolved."""
     is_resolved = bool(run.entries) and run.entries[-1].startswith(RESOLUTION)
-    return bool(run.entries) and not is_resolved and (run.attempt.id[0] + run.number + len(run.entries)) % 3 == 0
+    return bool(run.entries) and not is_resolved and (run.id[0] + run.number + len(run.entries)) % 3 == 0
 
 
 def _entry_of(row: bytes) -> str:

@@ -126,6 +126,7 @@ class Workload:
     recorder: Recorder = attrs.field(factory=Recorder)
     event_log: EventLog = attrs.field(factory=EventLog)
     accounts: AccountHistory = attrs.field(factory=AccountHistory)
+    granted_steps: set[tuple[bytes, int, int]] = attrs.field(factory=set)  # (task, fence, request number)
     ids: list[bytes] = attrs.field(factory=list)
     promises: list[Spec] = attrs.field(factory=list)
     keys: dict[str, ApiKey] = attrs.field(factory=dict)  # By actor name
