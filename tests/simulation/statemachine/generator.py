@@ -9,9 +9,10 @@ from typing import Any, Protocol
 
 from tests.simulation.statemachine import indexes
 from tq import limits
-from tq.model import handover_record, signal_record, step_record
+from tq.model import cbor, handover_record, signal_record, step_record
 from tq.model.divergence import ACTIONS, Divergence
 from tq.model.enums import FINAL_STATES, Feature, Outcome, Reason, State
+from tq.model.hooks import HOOK_STATES
 from tq.model.named_limits import CHANGES, LimitUse, Settlement, uses_to_wire
 from tq.model.task_spec import PROMISE_ID_PREFIX, Retry, Spec, encode
 from tq.statemachine import commands as c
@@ -38,6 +39,8 @@ LAST = b"last session".ljust(16, b"\0")
 API_KEYS = ["aaaaaaaaaaaa", "bbbbbbbbbbbb"]
 SIGNALS = ["paid", "shipped"]
 STEPS = ["charge", "refund"]
+VALUE_NAMES = ["stage", "count", "total"]
+PASSED_RECORD = 6
 UNIQUE_KEYS = ["u", "u", "v"]
 ID_TIME_BYTES = 6
 LIMITS = {
@@ -324,6 +327,18 @@ class CommandGenerator:
         declared = [[name, kind, self.pick(*values)] for name, (kind, values) in LIMITS.items() if not self.one_in(8)]
         return c.LimitsDeclare(session or self.pick(*SESSIONS), declared)
 
+    def declare_hooks(self) -> c.Command:
+        """Generate a worker's hooks, of which a few are invalid, or their removal by an operator."""
+        if self.one_in(5):
+            return self.audit_some(c.HooksRemove(self.pick(*TYPES), self.some(QUEUES, 2)))
+        rows = []
+        for type_ in self.pick([], TYPES[:1], TYPES, TYPES, TYPES, TYPES[:1] * 2):
+            hook = Spec(bytes(16), self.pick(*TYPES), b"", self.pick(*QUEUES), delay_ms=self.pick(0, 0, 1_000))
+            hook = hook._replace(retry=Retry(self.pick(1, 3), 1_000), expires_in_ms=1 if self.one_in(20) else None)
+            states = self.pick(HOOK_STATES, HOOK_STATES, self.some([*HOOK_STATES, "running"], 2))
+            rows.append([type_, self.some(QUEUES, 2), list(states), encode(hook)])
+        return c.HooksDeclare(self.pick(*SESSIONS), rows)
+
     def acquire_limits(self) -> c.Command:
         task = self.pick(*self.tasks(State.RUNNING) or [None])
         if task is None:
@@ -426,7 +441,16 @@ class CommandGenerator:
             return signal_record.encode(b"", "receive", 0, signal.content_type, signal.data, signal.name, signal.number)
         handover = handover_record.encode(self.some(self.related(task), 3))
         tasks = step_record.encode_tasks(b"", "submit", self.some(self.related(task), 2))
-        return self.pick(b"row", b"row", tasks, tasks, step_record.START_ROW, handover)
+        value = cbor.dumps([PASSED_RECORD, b"", "set", 0, [], {"value": self.value_write()}])
+        return self.pick(b"row", b"row", tasks, tasks, step_record.START_ROW, handover, value)
+
+    def value_write(self) -> list[Any]:
+        return [self.random.randrange(4), self.pick(*VALUE_NAMES), "t", self.random.randbytes(self.pick(1, 30))]
+
+    def set_values(self) -> c.Command:
+        """Generate writes of stored values. A few come from an attempt that has ended."""
+        tasks = self.some(self.tasks(State.RUNNING), 3) + self.tasks()[-1:]
+        return c.ValuesSet([[task.id, max(0, task.fence - self.one_in(8)), *self.value_write()] for task in tasks])
 
     def checkpoint(self) -> c.Command:
         running = self.some(self.tasks(State.RUNNING), 2)
@@ -477,6 +501,7 @@ class CommandGenerator:
             self.resolve: (0.5, 4), self.run_again: (2, 1), self.act: (2, 3), self.bulk: (1, 0.2),
             self.complete_promise: (2, 1), self.set_queue: (2, 0.5), self.cron: (2, 0.1), self.lose: (2, 1),
             self.administer: (3, 0.1), self.configure: (1, 0.5), self.resend: (1, 3), self.hold_undos: (1, 1),
+            self.declare_hooks: (1.5, 1), self.set_values: (1, 2),
         }  # fmt: skip
         if self.has_limits:
             weights |= {
@@ -507,6 +532,7 @@ class CommandGenerator:
             self.tasks(*set(State) - FINAL_STATES)
             or [one for one in self.groups() if group.state_of(self.nodes.txn, one) not in FINAL_STATES]
             or queries.next_due_ms(self.nodes.txn, Timer.UNDO, self.nodes.machine.settings)
+            or queries.next_due_ms(self.nodes.txn, Timer.HOOK, self.nodes.machine.settings)
             or queries.has_workflow_work(self.nodes.txn)
             or queries.list_unfinished_jobs(self.nodes.txn)
         ):

@@ -53,6 +53,7 @@ class Harness:
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
         self.model.choices.requests = self._chosen_requests(commands, answers)
+        self.model.choices.hooks = indexes.read_hooks(self.store.txn, self.machine.time_ms)
         expected_responses = self.model.apply(self.index, self.time_ms, commands, answers)
         for queue in list(self.model.fairness.next_ordinals):
             if self.machine.queue_number(queue) is None:
@@ -101,6 +102,8 @@ class Harness:
         model_crons.check(self.store.txn, self.model)
         model_notes.check(self.store.txn, self.model)
         self.model.named_limits.check(self.store.txn)
+        hooks = [view for type_ in sorted(self.machine.hooks.by_type) for view in self.machine.hooks.views(type_)]
+        assert [(v["type"], v["queue"], set(v["states"]), v["workers"]) for v in hooks] == self.model.hooks.views()
 
     def expected_view(self, id: bytes) -> dict[str, Any]:
         task = self.model.tasks[id]
@@ -122,6 +125,7 @@ class Harness:
             "memory": task.step_log,
             "mailbox": [astuple(signal) for signal in task.mailbox],
             "pause": task.pause and (task.pause.fence, task.pause.tries, task.pause.body),
+            "values": [[name, value.version, value.content_type, value.data] for name, value in task.values.items()],
         }
 
     def count_lines(self) -> list[str]:

@@ -15,10 +15,11 @@ from tests.simulation.statemachine.model_groups import NO_FAILURE
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, State
-from tq.statemachine.attempts import checkpoint, history
+from tq.statemachine.attempts import checkpoint, history, values
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import mailbox, pause_record, step_log
 from tq.statemachine.queues import queue_settings
+from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import BLOCK_BYTES_MAX
 from tq.statemachine.tasks.tombstones import BLOCKS_BY_TAG, queues_of
@@ -65,6 +66,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "memory": step_log.read_page(txn, id, b"", limits.STEP_LOG_BYTES_MAX)[0],
         "mailbox": [tuple(signal) for signal in read_mailbox(txn, id)],
         "pause": pause and (pause.fence, pause.tries, pause.body),
+        "values": values.read(txn, task),
     }
 
 
@@ -81,6 +83,13 @@ def read_request(txn: ReadTxn, id: bytes) -> tuple[Any, ...]:
     raw = txn.get(Table.TASKS, id)
     named = raw and t.unpack(id, raw).named
     return named.request if named else ()
+
+
+def read_hooks(txn: ReadTxn, now_ms: int) -> list[tuple[int, bytes, bytes]]:
+    """Return the due time, ID and watched task of each hook. One that has been submitted counts as due now."""
+    due = {key[-16:]: keys.TIMER.unpack(key)[1] for key, _ in scan(txn, Table.TIMERS, bytes((Timer.HOOK,)))}
+    rows = [*scan(txn, Table.KEYS, keys.pending_hook(b"")), *scan(txn, Table.KEYS, keys.watched_by(b""))]
+    return [(due.get(key[-16:], now_ms), key[-16:], value[:16]) for key, value in rows]
 
 
 def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
@@ -115,6 +124,8 @@ def read_sizes(txn: ReadTxn) -> dict[bytes, int]:
     sizes = Counter({id: limits.FINISHED_TASK_OVERHEAD_BYTES for id, _ in read_table(txn, Table.TASKS)})
     for id, value in read_table(txn, Table.SPECS) + read_table(txn, Table.RESULTS):
         sizes[id] += len(value)
+    for id, raw in read_table(txn, Table.TASKS):
+        sizes[id] += sum(len(name) + len(data) for name, *_, data in values.read(txn, t.unpack(id, raw)))
     for key, value in read_table(txn, Table.HISTORY):
         if key == keys.step_log_head(key[:16]):
             sizes[key[:16]] += step_log.read_header_of(txn, key[:16]).size_bytes

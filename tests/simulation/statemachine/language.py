@@ -14,6 +14,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     wait NAME [for=a,b:own until=+5s stuck fence=N.M] | NAME ...
     answer NAME [result= | error=] [by=]  ·  answer new NAME [result= | error= by= and what a submit has]
     checkpoint NAME [data= | none] [number=N fence=N.M] | NAME ...     numbers count by themselves
+    set NAME value=VALUE data= [number=N fence=N.M]
     run-again NAME new=TASK [rows=0,2]
     remember NAME row= [undo=TASK further number=N fence=N.M] | NAME ...  numbers count by themselves
     leases-expire NAME[@N.M] ...  ·  sessions-end SESSION ...  ·  undos-hold NAME ...
@@ -33,6 +34,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     limits SESSION NAME=KIND:VALUE ...  ·  limit set|unset|pause|resume NAME [key= to=KIND:VALUE for=]
     acquire NAME limits=USES [number=2]  ·  settle NAME [number=2 used=USES unused pause=NAME for=]
     limited NAME [adopt=USES]                                      USES: NAME[/KEY][:COST],...
+    hooks SESSION TYPE=STATE,... ...  ·  hooks-remove TYPE        in the queue default; the hook has the type hook
     audited BY ADDRESS COMMAND
     note WHAT [by=]
 
@@ -71,7 +73,8 @@ def name_id(name: str) -> bytes:
 
 
 def id_name(id: bytes) -> str:
-    return id.rstrip(b"\0").decode()
+    """Return the name of a script's ID. The broker chooses the IDs of hooks, which are all shown as ``(hook)``."""
+    return id.rstrip(b"\0").decode() if id.isascii() else "(hook)"
 
 
 def duration_ms(text: str) -> int:
@@ -307,6 +310,16 @@ class ScriptParser:
                 return c.CronsDeclare(ids[0], declarations)
             case "limits" | "limit" | "acquire" | "settle":
                 return self.named_limits(verb, words)
+            case "set":
+                name = words.take("value")
+                id, fence, number, data = self.checkpoint(words)
+                return c.ValuesSet([[id, fence, number, name, "text/plain", data]])
+            case "hooks":
+                template = task_spec.encode(task_spec.Spec(name_id(""), "hook", b""))
+                rows = [[type_, ["default"], words.take(type_).split(","), template] for type_ in list(words.pairs)]
+                return c.HooksDeclare(ids[0], rows)
+            case "hooks-remove":
+                return c.HooksRemove(names[0], ["default"])
             case "note":
                 return c.AuditNote(words.take("by", "ana"), "127.0.0.1:5", names[0], [], "")
             case "form":

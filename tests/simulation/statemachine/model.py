@@ -30,6 +30,7 @@ from tests.simulation.statemachine.model_edges import Edges
 from tests.simulation.statemachine.model_fairness import Fairness
 from tests.simulation.statemachine.model_formats import FORMAT_3_SETTINGS
 from tests.simulation.statemachine.model_groups import Groups
+from tests.simulation.statemachine.model_hooks import Hooks
 from tests.simulation.statemachine.model_inputs import Inputs
 from tests.simulation.statemachine.model_key_limits import KeyLimits, keys_of
 from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
@@ -42,6 +43,7 @@ from tests.simulation.statemachine.model_rerun import run_again
 from tests.simulation.statemachine.model_retention import Retention
 from tests.simulation.statemachine.model_signals import Signal, Signals
 from tests.simulation.statemachine.model_undos import Undos
+from tests.simulation.statemachine.model_values import StoredValue, set_value
 from tests.simulation.statemachine.model_waits import Waits, is_same_promise
 from tq import limits
 from tq.errors import (
@@ -157,6 +159,9 @@ class Task:
     own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
     first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
     limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
+    values: dict[str, StoredValue] = field(default_factory=dict)
+    is_hook: bool = False
+    watched: bytes | None = None  # The task that this hook still retains
 
     @property
     def id(self) -> bytes:
@@ -187,6 +192,7 @@ def has_prefetchable_options(task: Task) -> bool:
         and task.spec.debounce is None
         and task.checkpoint is None
         and not task.step_log
+        and not task.values
         and task.first_spec is None
         and not task.has_had_start_signal
         and task.expires is None
@@ -253,6 +259,7 @@ class Model:
         self.groups = Groups(self)
         self.key_limits = KeyLimits(self)
         self.named_limits = NamedLimits(self)
+        self.hooks = Hooks(self)
         self.choices = Choices(self)
         self.fairness = Fairness(self)
         self.waits = Waits(self)
@@ -333,6 +340,12 @@ class Model:
                 return self.named_limits.acquire(command)
             case c.LimitsSettle():
                 return [self.time, [self.named_limits.settle(Settlement(*item)) for item in command.items]]
+            case c.HooksDeclare():
+                return self.hooks.declare(command)
+            case c.HooksRemove():
+                return self.hooks.remove(command)
+            case c.ValuesSet():
+                return [set_value(self, *item) for item in command.items]
             case c.UndosHold():
                 for id in command.ids:
                     if id in self.tasks:
@@ -528,7 +541,7 @@ class Model:
             return [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
         if self.length(spec.queue) >= self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX):
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
-        return self._create(spec, raw)
+        return self.create(spec, raw)
 
     def _unique_holder(self, spec: Spec) -> bytes | None:
         if spec.unique is None:
@@ -557,7 +570,7 @@ class Model:
             and (task.state in QUEUED_STATES or (task.state is State.RUNNING and task.spec.unique[1] != UNIQUE_PENDING))
         ]
 
-    def _create(self, spec: Spec, raw: bytes) -> Any:
+    def create(self, spec: Spec, raw: bytes) -> Any:
         task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_queue_defaults(spec, raw))
         task.has_children = any(spec.id in other.references for other in self.tasks.values())
         self.fairness.submit(spec)
@@ -622,7 +635,7 @@ class Model:
     def to_scheduled(self, task: Task, due: int | None, bounds: tuple[int, int] | None = None) -> None:
         task.state, task.due, task.due_bounds = State.SCHEDULED, due, bounds
 
-    def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False) -> None:
+    def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False, has_crashed: bool = False) -> None:
         task.state, task.reason, task.ended = state, reason, self.time
         task.checkpoint = task.order_position = task.pause = None
         self.key_limits.release_debounce_key(task)
@@ -643,6 +656,7 @@ class Model:
         task.wake_ids = set()
         if task.has_children:
             self.edges.notifications.append(("ended", task.spec.id, state, reason, self.edges.next_position()))
+        self.hooks.trigger(task, may_be_running=was_interrupted or has_crashed)
 
     def keep_ms(self, task: Task, state: State) -> int:
         own = self._own_keep_ms(task, state)
@@ -670,6 +684,7 @@ class Model:
         existing = self.sessions.get(command.session)
         if existing is None:
             self.sessions[command.session] = Session(*registration)
+            self.hooks.delete_obsolete()
             return None
         return None if (existing.name, existing.types, existing.queues, existing.key) == registration else Conflict("")
 
@@ -684,6 +699,7 @@ class Model:
                 then(task)
         self.crons.on_session_end(session)
         self.named_limits.on_session_end(session)
+        self.hooks.on_session_end(session)
 
     def claim(self, command: c.Claim) -> Any:
         session = self.sessions.get(command.session)
@@ -843,6 +859,9 @@ class Model:
             return ReportOutcome.ALREADY
         if number == limits.STEP_LOG_ROWS_MAX:
             return [ReportOutcome.FULL, None]
+        write = model_records.value_write(row)
+        if write is not None and isinstance(rejection := set_value(self, id, fence, *write), list):
+            return rejection
         task.step_log.append([self.time, row])
         task.pause = None
         task.is_durable |= model_records.is_durable(row)
@@ -946,10 +965,12 @@ class Model:
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
-        if not task.cancelling and task.crashes >= self.cluster_settings.crashes_max:
-            self.to_final(task, State.DEAD, "poison")
+        if task.cancelling:
+            self.to_final(task, State.CANCELLED, has_crashed=True)
+        elif task.crashes >= self.cluster_settings.crashes_max:
+            self.to_final(task, State.DEAD, "poison", has_crashed=True)
         else:
-            self._requeue(task)
+            self.to_pending(task)
 
     def leases_expire(self, command: c.LeasesExpire) -> None:
         for id, fence in command.items:
@@ -1017,6 +1038,8 @@ class Model:
             entries = [(t.recount_at, id) for id, t in tasks]
         elif kind is Timer.UNDO:
             entries = [(t.undo_at, id) for id, t in tasks]
+        elif kind is Timer.HOOK:
+            entries = [(hook.time, id) for id, hook in self.hooks.due.items()]
         elif kind is Timer.UNIQUE:
             return sorted(self.key_limits.unique_timers)
         elif kind is Timer.TOMBSTONE:
@@ -1082,6 +1105,8 @@ class Model:
             self.waits.wake(self.tasks[id])
         elif kind is Timer.UNDO:
             self.undos.start(self.tasks[id])
+        elif kind is Timer.HOOK:
+            self.hooks.submit(id)
         elif kind is Timer.EXPIRES:
             self.to_final(self.tasks[id], State.EXPIRED)
         elif kind is Timer.TIMEOUT:

@@ -2,7 +2,7 @@
 
 Head starts are only bounded, and they affect fair rounds and priority aging. In a queue that has had named limits, the
 model therefore does not predict a claim. It follows the actual grants, and checks that each one was allowed, that none
-overtook a task that had to start first, and that no such task was left behind.
+overtook a task that had to start first, and that no such task was left behind. The IDs of hooks are also adopted.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ class Choices:
         # The harness supplies these.
         self.response: Any = None  # The state machine's response to the current command
         self.requests: dict[bytes, Uses] = {}  # The request with which each task that the entry released is queued
+        self.hooks: list[tuple[int, bytes, bytes]] = []  # The due time, ID and watched task of each stored hook
 
     def next_task(self, ready: list[Task], queues: list[str], count: int, *, has_slot: bool) -> Task | None:
         """Return the task that follows ``count`` grants. ``ready`` are the tasks whose limits are all open."""
@@ -43,6 +44,13 @@ class Choices:
         queue = task.spec.queue
         is_unknown = queue in self.queues and queue in self.model.fairness.next_ordinals
         return -task.spec.priority, queues.index(queue), () if is_unknown else task.position
+
+    def hook_id(self, task: Task, time: int) -> bytes:
+        """Return the ID of the hook that a task has just triggered, which is due at ``time``."""
+        used = self.model.hooks.used_ids
+        ids = sorted((at != time, id) for at, id, watched in self.hooks if watched == task.id and id not in used)
+        assert ids, f"{task.id!r} has lost its hook"
+        return ids[0][1]
 
     def request(self, task: Task) -> Uses:
         """Return the open request with which a released task waits, which is the one that can start first."""

@@ -22,6 +22,7 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     finished_run = copy.copy(task)
     task.first_spec = task.first_spec or task.spec
     task.raw, task.spec = raw, task.spec._replace(inputs=(), **changes)
+    task.watched = None
     model.end_lease(task, "continued")
     model.inputs.release_all(finished_run)
     model.references.begin_run(task)

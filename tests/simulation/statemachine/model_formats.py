@@ -21,7 +21,8 @@ COMMANDS = {
     "NotesChange NotesExpire",
     4: "Remember Settle RunAgain",
     5: "FormatRaise Resolve SubmitScoped Signal",
-    6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle",
+    6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle "
+    "HooksDeclare HooksRemove ValuesSet",
 }
 FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
 TASK_OPTIONS = {
@@ -59,6 +60,7 @@ def _content_formats(command: Any) -> Iterator[int]:
                 yield LONGER_BODIES.get((outcome, len(body)), 1) if isinstance(body, list) else 1
         case c.Remember():
             yield from [5 for item in command.items if model_records.is_durable(item[3])]
+            yield from [6 for item in command.items if model_records.value_write(item[3])]
         case c.SubmitGroups() | c.SubmitScoped():
             yield from [6 for group in command.groups for id in group[3] + group[4] if id.startswith(b"prom")]
         case c.JobStart():

@@ -24,11 +24,14 @@ class Inputs:
     def is_result_needed(self, id: bytes) -> bool:
         """Return whether a task needs the item's result. Tasks that were skipped because of the item do not."""
         is_completed = self.model.edges.item(id).state is State.COMPLETED
-        return id in self.replacements.values() or any(
+        return self._is_reserved(id) or any(
             task.state is not State.COMPLETED and (is_completed or task.state is not State.SKIPPED)
             for task in self.model.tasks.values()
             if any(id == parent for parent, _ in task.spec.inputs)
         )
+
+    def _is_reserved(self, id: bytes) -> bool:
+        return id in self.replacements.values() or self.model.hooks.is_needed(id)
 
     def has_durable_owner(self, id: bytes) -> bool:
         """Return whether an unfinished durable task retains the item or a group that contains it."""
@@ -38,7 +41,7 @@ class Inputs:
 
     def has_consumer(self, id: bytes) -> bool:
         """Return whether another task may still need this task's result."""
-        return id in self.replacements.values() or any(
+        return self._is_reserved(id) or any(
             task.state is not State.COMPLETED and any(id == parent for parent, _ in task.spec.inputs)
             for task in self.model.tasks.values()
         )
@@ -63,7 +66,8 @@ class Inputs:
 
     def release_all(self, task: Task, is_leaving: bool = False) -> None:
         """Release the inputs of a task that completed or was purged."""
-        for parent in dict.fromkeys(parent for parent, _ in task.spec.inputs):
+        parents, task.watched = [*[parent for parent, _ in task.spec.inputs], task.watched], None
+        for parent in dict.fromkeys(filter(None, parents)):
             self.release(parent, is_leaving)
 
     def release(self, id: bytes, is_leaving: bool = False) -> None:

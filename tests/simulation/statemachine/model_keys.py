@@ -24,6 +24,7 @@ AUDITED_COMMANDS = {
     c.CronPause: "cron.pause or cron.resume",
     c.CronRun: "cron.run",
     c.LimitChange: "by its change",
+    c.HooksRemove: "hook.remove",
     c.KeyCreate: "key.create",
     c.KeyRevoke: "key.revoke",
     c.KeyRotate: "key.rotate",

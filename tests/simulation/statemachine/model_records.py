@@ -34,6 +34,12 @@ def is_handed_over(row: bytes, id: bytes) -> bool:
     return fields[:1] == [PASSED] and any(blake2b(id, digest_size=8).digest() in hashes for hashes in fields[5:])
 
 
+def value_write(row: bytes) -> list[Any] | None:
+    """Return the number, name, content type and data of the value that the record sets."""
+    fields = _fields(row)
+    return fields[-1].get("value") if fields[:1] == [PASSED] and isinstance(fields[-1], dict) else None
+
+
 def resolution(action: str, position: int, name: str, by: str) -> bytes:
     return cbor2.dumps([RESOLUTION, b"", name, 0, action, position, by])
 

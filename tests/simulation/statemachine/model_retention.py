@@ -93,6 +93,7 @@ class Retention:
             referrers.add(self._group_owner(id))
         elif id in model.tasks and model.tasks[id].spec.kept_for in model.groups.groups:
             referrers.add(model.tasks[id].spec.kept_for)
+        referrers |= {task.id for task in model.tasks.values() if task.watched == id}
         referrers |= {former for former, successor in model.inputs.replacements.items() if successor == id}
         home, task = model.groups.group_of(id), model.tasks.get(id)
         referrers |= {home.id} if home else set()

@@ -68,7 +68,7 @@ class Printer:
                 ]
             case c.Claim():
                 return [self.grant(grant) for grant in answer] or ["nothing"]
-            case c.Report() | c.Checkpoint():
+            case c.Report() | c.Checkpoint() | c.ValuesSet():
                 return [self.report_item(item, got) for item, got in zip(command.items, answer, strict=True)]
             case c.Remember():
                 return [self.report_item(item, got) for item, got in zip(command.items, answer[1], strict=True)]

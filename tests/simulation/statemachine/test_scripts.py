@@ -29,9 +29,6 @@ WITHOUT = {
     Op.RESOLVE,
     Op.SUBMIT_SCOPED,
     Op.SIGNAL,
-    Op.HOOKS_DECLARE,
-    Op.HOOKS_REMOVE,
-    Op.BATCHES_DECLARE,
 }
 """The commands that need no script, because they have their own tests."""
 
