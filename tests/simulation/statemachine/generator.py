@@ -71,8 +71,8 @@ class CommandGenerator:
     """A generator of random commands from users, workers and the leader.
 
     With ``is_durable``, there are fewer tasks, and most commands concern durable execution. Each task then goes through
-    long sequences of steps, signals, pauses and runs. With ``has_limits``, tasks and steps also use named limits. That
-    is optional because the model does not predict the exact order of their queues.
+    long sequences of steps, signals, pauses and runs. With ``has_limits``, tasks and steps also use named limits, and
+    workers take batches. That is optional because the model does not predict the exact order of their queues.
     """
 
     outcomes = tuple(Outcome)
@@ -112,7 +112,7 @@ class CommandGenerator:
         types[SESSIONS[1]] = [*TYPES, str(Feature.INPUTS), str(Feature.STEPS)]
         self.apply(*[c.SessionOpen(session, "w", types[session], QUEUES) for session in sessions])
         if self.has_limits:
-            self.apply(self.declare_limits(sessions[0]))
+            self.apply(self.declare_limits(sessions[0]), self.declare_batches(sessions[0]))
 
     def tasks(self, *states: State) -> list[t.Task]:
         rows = indexes.read_table(self.nodes.txn, Table.TASKS)
@@ -327,6 +327,18 @@ class CommandGenerator:
         declared = [[name, kind, self.pick(*values)] for name, (kind, values) in LIMITS.items() if not self.one_in(8)]
         return c.LimitsDeclare(session or self.pick(*SESSIONS), declared)
 
+    def declare_batches(self, session: bytes | None = None) -> c.Command:
+        type_ = self.pick(*[TYPES[1]] * 9, "unknown")
+        rule = [type_, self.pick(2, 3, 8), self.pick(0, 1_000, 6_000), self.pick([], ["calls"])]
+        return c.BatchesDeclare(session or self.pick(*SESSIONS), [] if self.one_in(5) else [rule])
+
+    def submit_items(self) -> c.Command:
+        """Generate tasks that can share a batch."""
+        queue, uses = self.pick(*QUEUES), self.pick((), tuple(use._replace(key=None) for use in self.uses()))
+        item = Spec(b"", TYPES[1], b"", queue, retry=Retry(self.pick(1, 2), 1_000), limits=uses)
+        items = [item._replace(id=self.new_id(), timeout_ms=self.pick(None, 5_000)) for _ in range(self.pick(2, 5))]
+        return c.Submit(list(map(encode, items)))
+
     def declare_hooks(self) -> c.Command:
         """Generate a worker's hooks, of which a few are invalid, or their removal by an operator."""
         if self.one_in(5):
@@ -371,6 +383,8 @@ class CommandGenerator:
             likely = [Outcome.LIMITED] * 20
         elif task.named is not None and task.named.snooze_ms:
             likely = [Outcome.SNOOZE] * 20
+        elif task.named is not None and task.named.batch_size and self.one_in(3):
+            return int(Outcome.FAIL), [["E", "m", "t"], self.one_in(2), None, None, ["", False], True]
         possible = [outcome for outcome in self.outcomes if self.has_limits or outcome is not Outcome.LIMITED]
         outcome = self.pick(*[outcome for outcome in (*likely, *Outcome) if outcome in possible])
         bodies: dict[Outcome, Callable[[], Any]] = {
@@ -506,7 +520,8 @@ class CommandGenerator:
         if self.has_limits:
             weights |= {
                 self.claim: (12, 14), self.acquire_limits: (10, 12), self.settle_limits: (5, 5),
-                self.change_limit: (3, 3), self.declare_limits: (1, 1),
+                self.change_limit: (3, 3), self.declare_limits: (1, 1), self.declare_batches: (0.5, 0.5),
+                self.submit_items: (2, 1),
             }  # fmt: skip
         (generate,) = self.random.choices(list(weights), [weight[self.is_durable] for weight in weights.values()])
         return generate()

@@ -154,7 +154,7 @@ class Harness:
                 requests |= {id: indexes.read_request(self.store.txn, id) for id, *_ in command.items}
             elif isinstance(command, c.Claim) and isinstance(answer, list):
                 for grant in filter(lambda grant: len(grant) > GRANT_LIMITS, answer):
-                    requests[parse(grant[GRANT_SPEC]).id] = GrantedLimits.from_wire(grant[GRANT_LIMITS]).prepaid
+                    requests[parse(grant[GRANT_SPEC]).id] = GrantedLimits.from_wire(grant[GRANT_LIMITS] or ()).prepaid
         return requests
 
     def _queue_id(self, queue: str) -> bytes:

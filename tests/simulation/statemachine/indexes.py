@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from tests.simulation.statemachine.model import Model
+from tests.simulation.statemachine.model import Model, Session
 from tests.simulation.statemachine.model_groups import NO_FAILURE
 from tq import limits
 from tq.model import cbor
@@ -241,10 +241,16 @@ def check_sessions(txn: ReadTxn, model: Model) -> None:
     stored = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
     assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(stored), "a row of a session that is over"
     expected = {
-        id: [s.name, list(s.types), list(s.queues), *([] if s.key is None else [s.key])]
+        id: [s.name, list(s.types), list(s.queues), *_optional_fields(s)]
         for id, s in model.sessions.items()
     }  # fmt: skip
     assert stored == expected
+
+
+def _optional_fields(session: Session) -> list[Any]:
+    if session.batches:
+        return [session.key, [[type_, *rule] for type_, rule in session.batches.items()]]
+    return [] if session.key is None else [session.key]
 
 
 def check_order(txn: ReadTxn, model: Model) -> None:

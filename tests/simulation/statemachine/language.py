@@ -35,6 +35,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     acquire NAME limits=USES [number=2]  ·  settle NAME [number=2 used=USES unused pause=NAME for=]
     limited NAME [adopt=USES]                                      USES: NAME[/KEY][:COST],...
     hooks SESSION TYPE=STATE,... ...  ·  hooks-remove TYPE        in the queue default; the hook has the type hook
+    batches SESSION size=N [wait=]  ·  fail NAME shared             for the type echo; the whole batch failed
     audited BY ADDRESS COMMAND
     note WHAT [by=]
 
@@ -314,6 +315,8 @@ class ScriptParser:
                 name = words.take("value")
                 id, fence, number, data = self.checkpoint(words)
                 return c.ValuesSet([[id, fence, number, name, "text/plain", data]])
+            case "batches":
+                return c.BatchesDeclare(ids[0], [[TYPE_DEFAULT, int(words.take("size")), words.take_ms("wait", 0), []]])
             case "hooks":
                 template = task_spec.encode(task_spec.Spec(name_id(""), "hook", b""))
                 rows = [[type_, ["default"], words.take(type_).split(","), template] for type_ in list(words.pairs)]
@@ -424,7 +427,7 @@ class ScriptParser:
         return c.Claim(*fields) if slots is None else c.ClaimAhead(*fields, int(slots))
 
     def report(self, verb: str, words: Arguments) -> list[object]:
-        (name,) = [n for n in words.names if n not in ("permanent", "futile", "unmet", "stuck")]
+        (name,) = [n for n in words.names if n not in ("permanent", "futile", "unmet", "stuck", "shared")]
         id = name_id(name)
         fence_text = words.take("fence")
         fence = parse_fence(fence_text) if fence_text else self.fences.get(id, 0)
@@ -435,6 +438,7 @@ class ScriptParser:
             error = ["Error", words.take("error", "broken"), "traceback"]
             unmet = [name == "unmet" for name in words.names if name in ("futile", "unmet")]
             body = [error, bool(unmet) or "permanent" in words.names, words.take_ms("after"), *unmet]
+            body += [None, ["", False], True] if "shared" in words.names else []
         elif verb == "wait":
             pairs = [word.partition(":") for word in words.take("for", "").split(",") if word]
             until = words.take_ms("until")

@@ -23,6 +23,7 @@ from typing import Any
 import cbor2
 
 from tests.simulation.statemachine import model_records
+from tests.simulation.statemachine.model_batches import Batches
 from tests.simulation.statemachine.model_choices import Choices
 from tests.simulation.statemachine.model_continue import continue_as_new
 from tests.simulation.statemachine.model_crons import Crons
@@ -160,6 +161,8 @@ class Task:
     first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
     limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
     values: dict[str, StoredValue] = field(default_factory=dict)
+    batch: tuple[int, int] | None = None  # The first fencing token and the size of its running batch
+    batch_max: int = 0  # The size limit after its batch was halved
     is_hook: bool = False
     watched: bytes | None = None  # The task that this hook still retains
 
@@ -218,6 +221,7 @@ class Session:
     key: str | None = None
     seq: int | None = None
     granted: list[tuple[bytes, int]] = field(default_factory=list)  # The grants of claim ``seq``
+    batches: dict[str, list[Any]] = field(default_factory=dict)  # Type -> [size, wait, summed limits]
 
 
 @dataclass
@@ -260,6 +264,7 @@ class Model:
         self.key_limits = KeyLimits(self)
         self.named_limits = NamedLimits(self)
         self.hooks = Hooks(self)
+        self.batches = Batches(self)
         self.choices = Choices(self)
         self.fairness = Fairness(self)
         self.waits = Waits(self)
@@ -346,6 +351,8 @@ class Model:
                 return self.hooks.remove(command)
             case c.ValuesSet():
                 return [set_value(self, *item) for item in command.items]
+            case c.BatchesDeclare():
+                return self.batches.declare(command)
             case c.UndosHold():
                 for id in command.ids:
                     if id in self.tasks:
@@ -624,10 +631,12 @@ class Model:
     # ---- states ------------------------------------------------------------------------------------
 
     def to_pending(self, task: Task, place: tuple[int, int] | None = None) -> None:
-        if task.limits is None or task.limits.own_delay is None:  # A task that has paused a limit keeps its position.
+        if task.limits is None or task.limits.own_delay is None:
             task.position = self.fairness.assign_position(task) or place or (self.index, self.ordinal)
+            task.ready_since = self.time
+        else:  # A task that has paused a limit keeps its position.
+            task.ready_since = task.due
         task.state, task.due, task.due_bounds = State.PENDING, None, None
-        task.ready_since = self.time
         self.ordinal += 1
         self.key_limits.pending(task)
         self.named_limits.pending(task)
@@ -635,11 +644,20 @@ class Model:
     def to_scheduled(self, task: Task, due: int | None, bounds: tuple[int, int] | None = None) -> None:
         task.state, task.due, task.due_bounds = State.SCHEDULED, due, bounds
 
-    def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False, has_crashed: bool = False) -> None:
+    def to_final(
+        self,
+        task: Task,
+        state: State,
+        reason: str | None = None,
+        *,
+        was_interrupted: bool = False,
+        has_crashed: bool = False,
+    ) -> None:
         task.state, task.reason, task.ended = state, reason, self.time
         task.checkpoint = task.order_position = task.pause = None
         self.key_limits.release_debounce_key(task)
         self.named_limits.finish(task)
+        task.batch_max = 0
         task.cancelling = False
         task.due = task.due_bounds = task.expires = task.deadline = None
         task.is_held = self.inputs.has_consumer(task.spec.id)
@@ -675,7 +693,7 @@ class Model:
             task.history.append((task.fence, task.attempt, what))
         self.key_limits.stop(task)
         self.named_limits.stop(task, what)
-        task.session = task.timeout = task.grace = None
+        task.session = task.timeout = task.grace = task.batch = None
 
     # ---- sessions and claims -----------------------------------------------------------------------
 
@@ -714,21 +732,22 @@ class Model:
             return [self.grant(task) for task in held]
         queues = list(command.queues) or list(session.queues)
         holding = sum(1 for t in self.tasks.values() if t.session == command.session)
-        capacity = min(command.max_n, limits.SESSION_TASKS_MAX - holding, limits.ENTRY_GRANTS_MAX - self.grants)
+        capacity = min(limits.SESSION_TASKS_MAX - holding, limits.ENTRY_GRANTS_MAX - self.grants)
         slots = command.slots if isinstance(command, c.ClaimAhead) else command.max_n
         granted: list[tuple[bytes, int]] = []
-        while len(granted) < capacity:
+        self.choices.queues.update(queues if session.batches else ())
+        for count in range(min(command.max_n, capacity)):  # A batch counts as one task.
             passed = dict(self.fairness.grants_while_overdue)
             if self.choices.queues.isdisjoint(queues):
-                task = self._next_task(session, queues)
+                tasks = list(filter(None, [self._next_task(session, queues)]))
             else:
-                ready = self._ready_tasks(session, queues)
-                task = self.choices.next_task(ready, queues, len(granted), has_slot=len(granted) < slots)
-            if task is None or (len(granted) >= slots and not self.is_prefetchable(task)):
+                tasks = self.choices.next_tasks(session, queues, len(granted), has_slot=count < slots)
+            if not tasks or (count >= slots and not self.is_prefetchable(tasks[0])):
                 self.fairness.grants_while_overdue = passed
                 break
-            self._start(task, command.session)
-            granted.append((task.spec.id, task.fence))
+            for task in tasks:
+                self._start(task, command.session)
+                granted.append((task.spec.id, task.fence))
         if granted:  # An empty claim's sequence number can be reused.
             session.seq, session.granted = command.seq, granted
         return [self.grant(self.tasks[id]) for id, _ in granted]
@@ -736,7 +755,7 @@ class Model:
     def _is_open(self, queue: str) -> bool:
         return "paused" not in self.settings(queue) and self.queue_limits.capacity(queue) > 0
 
-    def _ready_tasks(self, session: Session, queues: list[str]) -> list[Task]:
+    def ready_tasks(self, session: Session, queues: list[str]) -> list[Task]:
         """Return the tasks that can start now."""
         free = set(filter(self._is_open, queues))
         return [
@@ -752,7 +771,7 @@ class Model:
 
     def _next_task(self, session: Session, queues: list[str]) -> Task | None:
         """Return the task to grant next."""
-        ready, free = self._ready_tasks(session, queues), list(filter(self._is_open, dict.fromkeys(queues)))
+        ready, free = self.ready_tasks(session, queues), list(filter(self._is_open, dict.fromkeys(queues)))
         late = self.fairness.pick_aged_task(ready, free) if ready else None
         return late or min(
             ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.position), default=None
@@ -774,11 +793,15 @@ class Model:
         task = self.running_task(id, fence)
         return task is not None and task.session == session
 
+    @property
+    def next_fence(self) -> int:
+        return self.index * limits.FENCE_ORDINALS + self.grants
+
     def _start(self, task: Task, session: bytes) -> None:
         task.state = State.RUNNING
         task.session = session
         task.attempt += 1
-        task.fence = self.index * limits.FENCE_ORDINALS + self.grants
+        task.fence = self.next_fence
         task.expires = None  # it started
         task.timeout = None if task.options.timeout_ms is None else self.time + task.options.timeout_ms
         self.grants += 1
@@ -794,7 +817,16 @@ class Model:
         more = [*(checkpoint or [None]), task.spec.inputs] if task.spec.inputs else checkpoint
         if task.step_log:
             more = [*(checkpoint or [None]), task.spec.inputs or None, self.time]
-        if Feature.LIMITS in task.features:
+        if task.batch is not None:
+            uses = task.limits.needed_own or task.limits.own
+            more = [
+                *(checkpoint or [None]),
+                task.spec.inputs or None,
+                None,
+                [uses, []] if uses else None,
+                task.batch[0],
+            ]
+        elif Feature.LIMITS in task.features:
             more = [*more, *[None] * (3 - len(more)), [task.limits.own, task.limits.request]]
         return [
             task.raw,
@@ -881,9 +913,9 @@ class Model:
             self.complete(task, body)
             self.signals.forward_unread(task)
         elif outcome is Outcome.FAIL:
-            _error, permanent, retry_after, *unmet = body
-            reason = {(): "permanent", (True,): "unmet", (False,): "futile"}[tuple(unmet)] if permanent else None
-            self.fail(task, "failed", permanent=reason, retry_after=retry_after)
+            _error, permanent, retry_after, unmet, _facts, is_shared = [*body, None, None, None][:6]
+            reason = {None: "permanent", True: "unmet", False: "futile"}[unmet] if permanent else None
+            self.fail(task, "failed", permanent=reason, retry_after=retry_after, is_shared=is_shared)
         elif outcome is Outcome.SNOOZE:
             self.snooze(task, body)
         elif outcome is Outcome.WAIT:
@@ -907,14 +939,25 @@ class Model:
         if not task.is_held and task.options.result_ttl_ms < keep:  # Otherwise, the task itself is removed first.
             task.result_until = self.time + task.options.result_ttl_ms
 
-    def fail(self, task: Task, what: str, *, permanent: str | None = None, retry_after: int | None = None) -> None:
+    def fail(
+        self,
+        task: Task,
+        what: str,
+        *,
+        permanent: str | None = None,
+        retry_after: int | None = None,
+        is_shared: bool = False,
+    ) -> None:
+        is_last = permanent or task.attempt >= task.options.retry.attempts_max
+        if is_shared and is_last and self.batches.halve(task):
+            return
         self.end_lease(task, what)
         if was_cut_off := what == "timed_out":
             task.timed_out = self.time
             self.undos.hold(task)
         if task.cancelling:
             self.to_final(task, State.CANCELLED, was_interrupted=was_cut_off)
-        elif permanent or task.attempt >= task.options.retry.attempts_max:
+        elif is_last:
             self.to_final(task, State.DEAD, permanent or "attempts", was_interrupted=was_cut_off)
         elif retry_after is not None:
             self.to_scheduled(task, self.time + retry_after)
@@ -951,6 +994,8 @@ class Model:
         if task.snoozes == limits.SNOOZES_MAX and not task.cancelling:
             self.fail(task, "failed")
             return
+        if task.batch is not None:  # The items return to their positions, as after a pause.
+            task.limits.own_delay = max(delay, task.limits.own_delay or 0)
         self.end_lease(task, "snoozed")
         task.attempt -= 1
         if task.cancelling:
@@ -961,6 +1006,8 @@ class Model:
 
     def crash(self, task: Task) -> None:
         """Expire a lease, which counts as a crash but not as an attempt."""
+        if self.batches.halve(task):
+            return
         self.undos.hold(task)
         self.end_lease(task, "crashed")
         task.attempt -= 1
@@ -1110,7 +1157,7 @@ class Model:
         elif kind is Timer.EXPIRES:
             self.to_final(self.tasks[id], State.EXPIRED)
         elif kind is Timer.TIMEOUT:
-            self.fail(self.tasks[id], "timed_out")
+            self.fail(self.tasks[id], "timed_out", is_shared=True)
         elif kind is Timer.GRACE:
             self.end_lease(self.tasks[id], "cancelled")
             self.to_final(self.tasks[id], State.CANCELLED, was_interrupted=True)

@@ -1,8 +1,9 @@
 """The decisions that the specification leaves to the state machine, and the rules that each of them must obey.
 
-Head starts are only bounded, and they affect fair rounds and priority aging. In a queue that has had named limits, the
-model therefore does not predict a claim. It follows the actual grants, and checks that each one was allowed, that none
-overtook a task that had to start first, and that no such task was left behind. The IDs of hooks are also adopted.
+Head starts are only bounded, and they affect fair rounds and priority aging. In a queue that has had named limits or
+batches, the model therefore does not predict a claim. It follows the actual grants, and checks that each one was
+allowed, that none overtook a task that had to start first, and that no such task was left behind. The IDs of hooks are
+also adopted.
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.statemachine.model_named_limits import Uses, needs_of, open_requests
-from tq.model.positions import GRANT_SPEC
+from tq.model.positions import GRANT_BATCH, GRANT_SPEC
 from tq.model.task_spec import parse
 
 if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+    from tests.simulation.statemachine.model import Model, Session, Task
 
 
 class Choices:
@@ -26,19 +27,26 @@ class Choices:
         self.requests: dict[bytes, Uses] = {}  # The request with which each task that the entry released is queued
         self.hooks: list[tuple[int, bytes, bytes]] = []  # The due time, ID and watched task of each stored hook
 
-    def next_task(self, ready: list[Task], queues: list[str], count: int, *, has_slot: bool) -> Task | None:
-        """Return the task that follows ``count`` grants. ``ready`` are the tasks whose limits are all open."""
-        required = [task for task in ready if self.model.named_limits.must_start(needs_of(task), task)]
+    def next_tasks(self, session: Session, queues: list[str], count: int, *, has_slot: bool) -> list[Task]:
+        """Return the task or the items of the batch that follow ``count`` grants."""
+        model, ready = self.model, self.model.ready_tasks(session, queues)
+        unblocked = [task for task in ready if model.named_limits.must_start(needs_of(task), task)]
+        required = [task for task in unblocked if model.batches.is_ready(session, task, unblocked)]
         if count == len(self.response):
             assert not (required and has_slot), f"the claim left {required[0].id!r} behind"
-            return None
-        id = parse(self.response[count][GRANT_SPEC]).id
-        task = self.model.tasks[id]
-        assert task in ready, f"{id!r} started although it could not"
-        if not any("wait_max_ms" in self.model.settings(queue) for queue in queues):
+            return []
+        batch = self.response[count][GRANT_BATCH:]
+        grants = [grant for grant in self.response if batch and grant[GRANT_BATCH:] == batch] or [self.response[count]]
+        task, *_ = tasks = [model.tasks[parse(grant[GRANT_SPEC]).id] for grant in grants]
+        assert task in ready, f"{task.id!r} started although it could not"
+        if not any("wait_max_ms" in model.settings(queue) for queue in queues):
             overtaken = [other.id for other in required if self._rank(other, queues) < self._rank(task, queues)]
-            assert not overtaken, f"{id!r} overtook {overtaken}"
-        return task
+            assert not overtaken, f"{task.id!r} overtook {overtaken}"
+            assert model.batches.is_ready(session, task, ready), f"the batch of {task.id!r} started early"
+        if batch:
+            assert has_slot, "a batch was prefetched"
+            model.batches.join(session, tasks, ready, model.next_fence)
+        return tasks
 
     def _rank(self, task: Task, queues: list[str]) -> tuple[Any, ...]:
         queue = task.spec.queue

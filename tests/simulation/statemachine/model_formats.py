@@ -22,7 +22,7 @@ COMMANDS = {
     4: "Remember Settle RunAgain",
     5: "FormatRaise Resolve SubmitScoped Signal",
     6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle "
-    "HooksDeclare HooksRemove ValuesSet",
+    "HooksDeclare HooksRemove ValuesSet BatchesDeclare",
 }
 FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
 TASK_OPTIONS = {
@@ -38,7 +38,12 @@ OUTCOMES = {
     Outcome.CONTINUE: 5,
     Outcome.LIMITED: 6,
 }
-LONGER_BODIES = {(Outcome.FAIL, 4): 4, (Outcome.WAIT, 5): 5}  # By outcome and length
+LONGER_BODIES = {
+    (Outcome.FAIL, 4): 4,
+    (Outcome.FAIL, 5): 6,
+    (Outcome.FAIL, 6): 6,
+    (Outcome.WAIT, 5): 5,
+}  # By outcome and length
 FILTERS = {5: 1, 12: 2, 13: 3, 14: 4}  # By length
 FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
 

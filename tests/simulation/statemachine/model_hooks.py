@@ -84,11 +84,17 @@ class Hooks:
         for id, session in self.model.sessions.items():
             for (type_, queue), versions in list(self.routes.items()):
                 is_served = type_ in session.types and queue in session.queues
-                if is_served and not versions[-1].sessions and (id in self.declarers or Feature.NO_HOOKS in session.types):
+                if (
+                    is_served
+                    and not versions[-1].sessions
+                    and (id in self.declarers or Feature.NO_HOOKS in session.types)
+                ):
                     del self.routes[type_, queue]
 
     def views(self) -> list[tuple[str, str, frozenset[str], int]]:
-        return [(*route, versions[-1].states, len(versions[-1].sessions)) for route, versions in sorted(self.routes.items())]
+        return [
+            (*route, versions[-1].states, len(versions[-1].sessions)) for route, versions in sorted(self.routes.items())
+        ]
 
     # ---- finished tasks ----------------------------------------------------------------------------
 

@@ -177,7 +177,7 @@ class NamedLimits:
 
     # ---- charges -----------------------------------------------------------------------------------
 
-    def _billable(self, id: LimitId, cost: int) -> int:
+    def billable(self, id: LimitId, cost: int) -> int:
         value = self.value(id)
         return 0 if value is None or value.kind is LimitKind.CONCURRENCY else min(cost, value.units)
 
@@ -189,7 +189,7 @@ class NamedLimits:
         account.debt, account.time = max(Fraction(0), debt + units), now
 
     def _take(self, uses: Uses) -> Charge:
-        taken = tuple(use._replace(cost=self._billable(use[:2], use.cost)) for use in uses)
+        taken = tuple(use._replace(cost=self.billable(use[:2], use.cost)) for use in uses)
         for name, key, units in taken:
             self.changed_at[name] = self.model.time
             if units:
@@ -205,7 +205,7 @@ class NamedLimits:
             if value is None or value.kind is LimitKind.CONCURRENCY or (used is not None and name not in used):
                 continue
             is_period_over = value.kind is LimitKind.QUOTA and charge.time // value.per_ms != now // value.per_ms
-            difference = (0 if used is None else self._billable((name, key), used[name])) - units
+            difference = (0 if used is None else self.billable((name, key), used[name])) - units
             if difference and not is_period_over:
                 self._add_debt((name, key), difference)
 
