@@ -299,11 +299,10 @@ class Report(Command):
         outcomes = {item[ITEM_OUTCOME] for item in items}
         if LIMITED in outcomes:
             return LIMITS_FORMAT
-        if PAUSE in outcomes or CONTINUE in outcomes:
-            return DURABLE_FORMAT
-        if WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items):
-            return DURABLE_FORMAT
-        if WAIT in outcomes:  # Format 4 added the suspension of durable tasks.
+        has_signal_wait = WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items)
+        if PAUSE in outcomes or CONTINUE in outcomes or has_signal_wait:
+            outcome_format = DURABLE_FORMAT
+        elif WAIT in outcomes:  # Format 4 added the suspension of durable tasks.
             outcome_format = 4
         elif not outcomes.isdisjoint({UNSTARTED, FOLLOW}):  # Format 3 added prefetching and delegation to other tasks.
             outcome_format = 3
