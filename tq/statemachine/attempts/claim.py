@@ -258,6 +258,7 @@ def _merge_lanes(
     """
     txn = ctx.txn
     heap: list[tuple[bytes, int, bytes, bytes, _FirstTasks | None]] = []
+    queue_capacity = {**queue_capacity}  # The caller may grant a batch instead of these rows, and needs the capacity.
 
     def push_next_lane(rank: int, queue: int, first_tasks: _FirstTasks) -> None:
         first_task = next(first_tasks, None)
