@@ -117,7 +117,7 @@ KNOWN_CYCLES: dict[str, dict[str, str]] = {
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
     ("protocol", "auth"): {"tq.auth.permissions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
@@ -130,7 +130,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
         "tq.model.failure_facts", "tq.model.legacy_text",
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
-        "tq.model.divergence", "tq.model.explain_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.views",
+        "tq.model.divergence", "tq.model.explain_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.views",
         "tq.model.handover_record",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},

@@ -28,7 +28,6 @@ from tq.client.blocking_warning import enter_async_handler, exit_async_handler
 from tq.errors import ConfigError, InvalidRequest
 from tq.model.batches import BatchRule
 from tq.model.enums import SNOOZE
-from tq.protocol.outcomes import AttemptOutcome
 from tq.util.quantities import pluralize
 from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import charges_of
@@ -232,7 +231,7 @@ class _Call:
     def __init__(self, context: BatchContext) -> None:
         self.context = context
         self.items: list[Item] = []
-        self.outcomes: dict[int, AttemptOutcome] = {}
+        self.outcomes: dict[int, Any] = {}
         self._values: list[Any] = []
 
     def add(self, item: Item, value: Any) -> None:
