@@ -117,7 +117,7 @@ KNOWN_CYCLES: dict[str, dict[str, str]] = {
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
     ("protocol", "auth"): {"tq.auth.permissions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
