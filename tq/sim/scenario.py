@@ -13,17 +13,20 @@ from typing import Any
 from tq.broker.broker import Broker
 from tq.errors import NotFound, StorageFailed, from_wire
 from tq.protocol import messages as m
+from tq.sim.checkers.batches import BatchChecker
 from tq.sim.checkers.groups import check_groups
 from tq.sim.checkers.history import Violation, check
 from tq.sim.checkers.history_records import parse
+from tq.sim.checkers.hooks import HookChecker
 from tq.sim.checkers.ledgers import FinalAccount, check_accounts
 from tq.sim.checkers.limits import KeyLimitChecker, find_leftover_limits
 from tq.sim.checkers.named_limits import NamedLimitChecker
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
-from tq.sim.checkers.replay import check_replay
+from tq.sim.checkers.replay import LogChecker, check_replay
 from tq.sim.checkers.schedules import ScheduleChecker
 from tq.sim.checkers.steps import find_orphaned_history
+from tq.sim.checkers.values import ValueChecker
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.checkers.waits import find_missed_wakeups
 from tq.sim.cluster import SimCluster
@@ -35,6 +38,7 @@ from tq.sim.workload.account_worker import AccountWorker
 from tq.sim.workload.accounts import AccountOperator, SignalSender, count_incomplete, read_accounts
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT, KeyAdmin, RestrictedClient
+from tq.sim.workload.batches import BATCH_SIZE, HOOK, ITEM_TYPE, BatchWorker, ItemSubmitter
 from tq.sim.workload.event_listener import EventListener
 from tq.sim.workload.housekeeping import Housekeeper
 from tq.sim.workload.membership import MembershipChanger
@@ -45,6 +49,7 @@ from tq.sim.workload.run_again import Rerunner
 from tq.sim.workload.schedules import PERIOD_MS, TASK, ScheduleAdmin
 from tq.sim.workload.shared import UNFINISHED_STATES, WAIT_MS_MAX, AnyNode, Workload, submission_row
 from tq.sim.workload.submitter import Submitter
+from tq.sim.workload.values import ValueReader, ValueWriter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.commands import RETENTION_FORMAT, Timer
 from tq.statemachine.views import queries
@@ -71,6 +76,7 @@ class Scenario:
 
         The seed also selects the features to exercise. One seed in five changes the cluster's membership, one in three
         ends with retention, and one in two runs durable tasks that receive signals. The others use named limits.
+        Even seeds use stored values, and odd seeds use batches and completion hooks.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -85,6 +91,9 @@ class Scenario:
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
         self.named_limits = NamedLimitChecker(LIMITS)
+        self.batches = BatchChecker(BATCH_SIZE)
+        self.hooks = HookChecker(ITEM_TYPE, HOOK.type)
+        self.values = ValueChecker()
         self.schedules = ScheduleChecker(SCHEDULE_ACTOR, PERIOD_MS, self._record_scheduled_task)
         self.cluster.on_broker = self._watch
         self.listener = EventListener(self.workload, "l1")
@@ -104,6 +113,13 @@ class Scenario:
                 RestrictedClient(self.workload, REVOKED_CLIENT),
                 RestrictedClient(self.workload, READ_ONLY_CLIENT),
                 Rerunner(self.workload, "r1"),
+                ValueReader(self.workload, "v1"),
+                ValueWriter(self.workload, "v2"),
+            ]
+        else:
+            self.actors += [
+                ItemSubmitter(self.workload, "i1", may_purge=seed % 3 != 1),  # See the housekeeper below.
+                *[BatchWorker(self.workload, f"b{number}") for number in range(2)],
             ]
         if seed % 4 in (1, 2):
             self.actors += [
@@ -222,7 +238,7 @@ class Scenario:
         """Count the work that must finish before the simulation may end.
 
         The count includes unfinished tasks, accounts that need a retry, the clients' unconfirmed requests, and one more
-        if a compensation is due soon.
+        if a compensation or a hook is due soon.
         """
         leader = self.cluster.leader()
         # The tasks cannot be counted without a leader. A nonzero result keeps the simulation running.
@@ -232,10 +248,9 @@ class Scenario:
         counts = queries.count_tasks(txn)
         unconfirmed = sum(actor.unconfirmed_count for actor in self.actors)
         unconfirmed += count_incomplete(txn, self.workload.accounts)
-        due_compensation = txn.first(
-            Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS)
-        )
-        return sum(counts[state] for state in UNFINISHED_STATES) + unconfirmed + (due_compensation is not None)
+        soon_ms = queries.log_time_ms(txn) + UNDO_SOON_MS
+        is_due = any(txn.first(Table.TIMERS, *keys.timers_until(kind, soon_ms)) for kind in (Timer.UNDO, Timer.HOOK))
+        return sum(counts[state] for state in UNFINISHED_STATES) + unconfirmed + is_due
 
     def _pending_requests(self) -> list[m.Message]:
         """Return the requests that have no response yet, ignoring clients that have stopped reading."""
@@ -286,6 +301,7 @@ class Scenario:
         # The log is replayed with the nodes' settings, which any node can supply.
         host = next(iter(self.cluster.hosts.values()))
         settings = host.broker.replica.applier.machine.settings  # type: ignore[union-attr]
+        checkers: list[LogChecker] = [self.named_limits, self.batches, self.hooks, self.values]
         return [
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
@@ -293,7 +309,9 @@ class Scenario:
                 self.workload.accounts, self.accounts, forwards_to_holder=self._final_format >= RETENTION_FORMAT
             ),
             *check_permissions(entries),
-            *check_replay(entries, settings, history.reads, self.cluster.effects.digests, [self.named_limits]),
+            *check_replay(entries, settings, history.reads, self.cluster.effects.digests, checkers),
+            *self.hooks.check_counts(),
+            *self.values.check_reads(self.workload.value_reads),
             *self.named_limits.check_granted(self.workload.granted_steps),
         ]
 

@@ -26,6 +26,10 @@ SPECIAL_COMMANDS = {
     Op.NAMES_FORGET: (6, 10),  # Otherwise, a cluster needs more than 32,000 queues or task types.
 }
 """The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
+CHECKED_CASES = (
+    "rate", "quota", "concurrency", "step", "prepaid", "correction", "pause", "batched result", "halving", "hook",
+    "fenced value", "repeated record", "value read",
+)  # fmt: skip
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -81,9 +85,9 @@ def test_short():
     ledger = [entry for scenario in scenarios for account in scenario.accounts for entry in account.ledger]
     for kind in (SIGNAL, RESOLUTION, RUN):
         assert sum(entry.startswith(kind) for entry in ledger) > len(scenarios), f"too few ledger entries: {kind}"
-    limit_checks = sum((scenario.named_limits.seen for scenario in scenarios), Counter())
-    for kind in ("rate", "quota", "concurrency", "step", "prepaid", "correction", "pause"):
-        assert limit_checks[kind] > 2, f"too few uses of named limits: {limit_checks}"
+    checkers = [checker for run in scenarios for checker in (run.named_limits, run.batches, run.hooks, run.values)]
+    checked = sum((checker.seen for checker in checkers), Counter())
+    assert [case for case in CHECKED_CASES if not checked[case]] == [], f"some cases were never checked: {checked}"
     missing = set(Op).difference(SPECIAL_COMMANDS, *map(committed_commands, scenarios))
     assert not missing, "add requests for these commands to tq/sim/workload/"
 

@@ -93,8 +93,8 @@ class LimitedWorker(SessionWorker[_Run]):
     """A worker whose steps acquire limits. It corrects costs, pauses limits, and abandons tasks that hold slots."""
 
     def __init__(self, workload: Workload, name: str) -> None:
-        super().__init__(workload, name, [TYPE], QUEUES, SLOTS)
-        self.declarations["limits"] = [[limit, str(value.kind), str(value)] for limit, value in LIMITS.items()]
+        declared = [[limit, str(value.kind), str(value)] for limit, value in LIMITS.items()]
+        super().__init__(workload, name, [TYPE], QUEUES, SLOTS, limits=declared)
 
     def on_grants(self, grants: list[GrantRow]) -> None:
         for grant in grants:
@@ -103,9 +103,9 @@ class LimitedWorker(SessionWorker[_Run]):
             if granted.prepaid:
                 self._settle(run, PREPAID_CHARGE)
             elif not granted.own and self.chance(30):
-                self._report(run, Outcome.LIMITED, [uses_to_wire([LimitUse("budget")]), None])
+                self.report(run, Outcome.LIMITED, [uses_to_wire([LimitUse("budget")]), None])
             elif self.chance(5):
-                self._report(run, Outcome.UNSTARTED, None)
+                self.report(run, Outcome.UNSTARTED, None)
             else:
                 self._continue(run)
 
@@ -116,9 +116,9 @@ class LimitedWorker(SessionWorker[_Run]):
         elif self.chance(30):
             self._settle(run, TASK_CHARGE)
         elif self.chance(10):
-            self._report(run, Outcome.FAIL, [["E", "asked to fail", ""], False, None])
+            self.report(run, Outcome.FAIL, [["E", "asked to fail", ""], False, None])
         else:
-            self._report(run, Outcome.COMPLETE, ["text/plain", b""])
+            self.report(run, Outcome.COMPLETE, ["text/plain", b""])
 
     def _acquire(self, run: _Run, uses: list[list[Any]]) -> None:
         def on_reply(reply: m.AcquireLimitsReply) -> None:
@@ -128,7 +128,7 @@ class LimitedWorker(SessionWorker[_Run]):
                 self.workload.granted_steps.add((run.id, run.fence, run.number))
                 self._settle(run, run.number)
             elif self.chance(60):
-                self._report(run, Outcome.LIMITED, [[], None])
+                self.report(run, Outcome.LIMITED, [[], None])
             elif self.chance(30):
                 self._settle(run, run.number)  # This withdraws the request. Otherwise, the run asks again.
 
@@ -147,18 +147,12 @@ class LimitedWorker(SessionWorker[_Run]):
             if number != TASK_CHARGE:
                 self._continue(run)
             elif pause is None:
-                self._report(run, Outcome.COMPLETE, ["text/plain", b""])
+                self.report(run, Outcome.COMPLETE, ["text/plain", b""])
             else:
-                self._report(run, Outcome.SNOOZE, 100)
+                self.report(run, Outcome.SNOOZE, 100)
 
         settlement = Settlement(run.id, run.fence, number, used, self.chance(10), pause)
         run.request = (on_reply, m.SettleLimits, (self.session, [settlement.to_wire()]))
-
-    def _report(self, run: _Run, outcome: Outcome, body: Any) -> None:
-        def on_reply(_reply: m.ResultReply) -> None:
-            del self.runs[run.fence]
-
-        run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))
 
 
 def _ignore(_reply: Any) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 import attrs
 
 from tq.errors import from_wire
-from tq.model.enums import Feature
+from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
 from tq.protocol.grants import GrantRow, decode_grants
 from tq.sim.workload.actor import Actor
@@ -42,15 +42,24 @@ class SessionWorker(Actor, Generic[_Run]):
 
     Attributes:
         runs: The attempts by fencing token. Deleting one abandons it, so that its lease expires.
-        declarations: The further fields of the registration, by name.
     """
 
-    def __init__(self, workload: Workload, name: str, types: Sequence[str], queues: Sequence[str], slots: int) -> None:
+    def __init__(
+        self,
+        workload: Workload,
+        name: str,
+        types: Sequence[str],
+        queues: Sequence[str],
+        slots: int,
+        **declarations: Any,
+    ) -> None:
+        """``declarations`` are further fields of the registration."""
         super().__init__(workload, name)
         self.session, self._is_registered = self.random.bytes(16), False
         self.runs: dict[int, _Run] = {}
-        self.declarations: dict[str, Any] = {}
-        self._types, self._queues, self._slots = [*types, *Feature], list(queues), slots
+        self._declarations = declarations
+        features = [feature for feature in Feature if feature is not Feature.NO_HOOKS or "hooks" not in declarations]
+        self._types, self._queues, self._slots = [*types, *features], list(queues), slots
         self._claim_number, self._is_claiming = 1, False
         self._next_heartbeat_ms = 0
 
@@ -58,10 +67,18 @@ class SessionWorker(Actor, Generic[_Run]):
         """Add a run with its first request for each grant of one claim."""
         raise NotImplementedError
 
+    def report(self, run: _Run, outcome: Outcome, body: Any) -> None:
+        """Make the outcome a run's last request."""
+
+        def on_reply(_reply: m.ResultReply) -> None:
+            del self.runs[run.fence]
+
+        run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))
+
     def act(self) -> None:
         if not self._is_registered:
             if not self.in_flight:
-                message = m.RegisterWorker(0, self.session, self.name, self._types, self._queues, **self.declarations)
+                message = m.RegisterWorker(0, self.session, self.name, self._types, self._queues, **self._declarations)
                 _rid, *fields = attrs.astuple(message, recurse=False)
                 self.request(self._on_register, m.RegisterWorker, *fields)
             return

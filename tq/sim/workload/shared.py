@@ -13,6 +13,7 @@ from tq.model.positions import SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import Spec
 from tq.protocol.messages import SubmitReply
 from tq.sim.checkers.ledgers import AccountHistory
+from tq.sim.checkers.values import ValueRead
 from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
@@ -127,6 +128,7 @@ class Workload:
     event_log: EventLog = attrs.field(factory=EventLog)
     accounts: AccountHistory = attrs.field(factory=AccountHistory)
     granted_steps: set[tuple[bytes, int, int]] = attrs.field(factory=set)  # (task, fence, request number)
+    value_reads: list[ValueRead] = attrs.field(factory=list)
     ids: list[bytes] = attrs.field(factory=list)
     promises: list[Spec] = attrs.field(factory=list)
     keys: dict[str, ApiKey] = attrs.field(factory=dict)  # By actor name
