@@ -54,6 +54,7 @@ class Submitter:
             customer.order: 10,
             customer.answer: 5,
             customer.cancel: 1,
+            customer.submit_documents: 2,
         }
 
     def run_once(self) -> None:

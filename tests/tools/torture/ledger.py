@@ -32,7 +32,10 @@ for which it waits. Frail: one failure ends it, and it is retried until it compl
 
 
 class Ledger:
-    """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran and undone."""
+    """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran and undone.
+
+    documents.py adds events that have a ``document`` instead of an ``order``.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.tools.torture import chaos, hangs, ledger
+from tests.tools.torture import chaos, document_checks, hangs, ledger
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.ends import read_ends, read_orders
 from tests.tools.torture.failed import TortureFailed
@@ -57,6 +57,7 @@ class Report:
     faults: Counter[str] = attrs.field(factory=Counter)
     states: Counter[str] = attrs.field(factory=Counter)
     orders: Counter[str] = attrs.field(factory=Counter)
+    documents: Counter[str] = attrs.field(factory=Counter)
     answers: Counter[str] = attrs.field(factory=Counter)
     crashes: int = 0
     fence_floor: int = 0
@@ -89,6 +90,7 @@ class Report:
         yield "faults: " + ", ".join(f"{name} {count}" for name, count in sorted(self.faults.items()))
         yield "ends: " + ", ".join(f"{name} {count}" for name, count in sorted(self.states.items()))
         yield "orders: " + ", ".join(f"{name} {count}" for name, count in sorted(self.orders.items()))
+        yield "documents: " + ", ".join(f"{name} {count}" for name, count in sorted(self.documents.items()))
         yield "answers: " + ", ".join(f"{name} {count}" for name, count in sorted(self.answers.items()))
         yield f"crashes counted by the broker: {self.crashes} · highest fence {self.fence_floor}"
         yield (
@@ -184,7 +186,10 @@ class _Round:
         ends = read_orders(client, [line["id"] for line in lines if line["what"] == "ordered"])
         self._report.orders.update(end.state for end in ends.values())
         self._report.orders.update(line["what"] for line in lines if line["what"] in ("answered", "refused"))
-        self.orders = list(ledger.check(lines, ends))
+        documents = document_checks.read_ends(client, lines)
+        self._report.documents.update(end.state for end in documents.values())
+        self.orders = [*ledger.check(lines, ends), *document_checks.check(lines, documents)]
+        self.orders += document_checks.check_slots(client)
 
     def _begin(self, client: Client, workers: dict[str, Process], clients: dict[str, Process]) -> None:
         """Start all processes and wait until each is active."""
@@ -210,7 +215,7 @@ class _Round:
         for number in range(2):
             started.append(self._worker("handlers", f"{self._name}-worker-{number}", number, QUEUES, 8))
             # Orders get separate workers, because each child process imports everything that its worker serves.
-            started.append(self._worker("orders", f"{self._name}-seller-{number}", number, [ORDERS], 4))
+            started.append(self._worker("documents", f"{self._name}-seller-{number}", number, [ORDERS], 4))
             started.append(self._python("worker", f"{self._name}-rough-{number}", number))
         return started
 
@@ -297,6 +302,9 @@ class _Round:
             live = live or self._retry_orders(client)
         except TqError as error:
             return str(error)
+        # After an interrupted attempt, a hook is not a task until one lease has passed.
+        if not live and (documents := document_checks.without_hook(ledger.read(self._folder))):
+            return f"no hook has run for the documents {sorted(documents)}"
         return f"{live} tasks unfinished; not registered: {sorted(missing)}" if missing or live else ""
 
     def _retry_orders(self, client: Client) -> int:
