@@ -42,8 +42,8 @@ def gather(txn: ReadTxn, start_key: bytes, rule: BatchRule) -> Batch:
     for count, (_key, id) in enumerate(rows):
         raw = headers[id]
         flags, history_count, size_bytes = t.SIZE_FIELDS.unpack_from(raw)
-        if flags & t.LIMITED:
-            size_max = min(size_max, _size_max(id, raw, has_run=history_count > 0))
+        if flags & t.LIMITED:  # A suspension adds no history row, but sets HAS_PARENTS.
+            size_max = min(size_max, _size_max(id, raw, has_run=bool(history_count or flags & t.HAS_PARENTS)))
         if flags & t.HAS_CHECKPOINT_OR_STEPS:
             size_bytes += limits.CHECKPOINT_BYTES_MAX
         if count and (count >= size_max or total_bytes + size_bytes > limits.GRANT_BYTES_MAX):
