@@ -45,7 +45,8 @@ class BatchChecker:
             if isinstance(command, c.Claim) and isinstance(response, list):
                 yield from self._claim(response)
             elif isinstance(command, c.Report) and isinstance(response, list):
-                for (_id, fence, outcome, body), answer in zip(command.items, response, strict=True):
+                items: list[list[Any]] = command.items
+                for (_id, fence, outcome, body), answer in zip(items, response, strict=True):
                     if answer != ReportOutcome.APPLIED or fence not in self._batches:
                         continue
                     if outcome == Outcome.COMPLETE:

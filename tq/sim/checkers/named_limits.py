@@ -114,7 +114,8 @@ class NamedLimitChecker:
                 for item, delay_ms in zip(command.items, delays_ms, strict=True):
                     self._settle(Settlement(*item), delay_ms)
             case c.Report():
-                for item, answer in zip(command.items, response, strict=True):
+                items: list[list[Any]] = command.items
+                for item, answer in zip(items, response, strict=True):
                     if answer == ReportOutcome.APPLIED:
                         self._report(*item)
             case c.LimitChange():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tq.errors import TqError
 from tq.model.enums import ReportOutcome
@@ -98,13 +98,15 @@ def _find_writes(
     commands: Sequence[c.Command | TqError], applied: ApplyResult
 ) -> Iterator[tuple[bytes, int, int | None, ValueWrite, bool]]:
     """Yield each write with its task ID, fencing token and record number, and whether it was reported as stale."""
+    items: list[list[Any]]
     accepted = (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
     for command, response in zip(commands, applied.responses, strict=True):
         if isinstance(command, c.ValuesSet) and isinstance(response, list):
-            for (id, fence, *fields), answer in zip(command.items, response, strict=True):
+            items = command.items
+            for (id, fence, *fields), answer in zip(items, response, strict=True):
                 yield id, fence, None, ValueWrite(*fields), answer not in accepted
         elif isinstance(command, c.Remember) and isinstance(response, list):
-            _time_ms, answers = response
-            for (id, fence, number, record, *_), answer in zip(command.items, answers, strict=True):
+            items, (_time_ms, answers) = command.items, response
+            for (id, fence, number, record, *_), answer in zip(items, answers, strict=True):
                 if (write := find_write(record)) is not None:
                     yield id, fence, number, write, answer not in accepted

@@ -11,6 +11,7 @@ from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import (
     QUEUES,
+    SCHEDULE_QUEUE,
     TYPES,
     Workload,
     submission_answers,
@@ -331,7 +332,9 @@ class Submitter(Actor):
             if isinstance(reply, m.ErrorReply):
                 self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
             else:
-                rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in reply.tasks]
+                # The actors of other queues retry tasks without recording that in the history.
+                tasks = [task for task in reply.tasks if task["queue"] in (*QUEUES, SCHEDULE_QUEUE)]
+                rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in tasks]
                 self.workload.recorder.answered(history_key, index=reply.index, rows=rows)
                 ids = [bytes(task["id"]) for task in reply.tasks]
                 self.workload.event_log.list_model.check(
