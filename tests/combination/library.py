@@ -172,7 +172,9 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
 
     def read_value(item: Item, label: str) -> tuple[Item, int]:
         """Return the stored value and its version. ``label`` tells the calls apart."""
-        return value_of(item.slot).get(current().id, SLOW_S), app.client.task_values(current().id, name=item.slot).version
+        return value_of(item.slot).get(current().id, SLOW_S), app.client.task_values(
+            current().id, name=item.slot
+        ).version
 
     async def aread_value(item: Item, label: str) -> tuple[Item, int]:
         value = await value_of(item.slot).aget(current().id, SLOW_S)

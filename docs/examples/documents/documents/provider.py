@@ -37,7 +37,7 @@ class Embeddings:
 class Provider:
     """The API, with counters for tests. It counts the calls and tokens of the last 60 seconds."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:  # noqa: TID251  # Tests pass another clock.
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:  # Tests pass another clock.
         self.unavailable_until = 0.0
         self.rejected = 0
         self.tokens_used = 0

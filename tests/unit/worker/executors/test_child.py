@@ -64,6 +64,8 @@ class Wire:
             None,
             5,
             None,
+            None,
+            True,
             True,
         )
 
