@@ -38,8 +38,8 @@ EXACT_FLOAT_MAX = 1 << 53
 REQUEST_VALUES_MAX = 100_000
 LARGE_BYTES = 256 * limits.KIB
 """The body size above which a request's values are counted before parsing. Smaller bodies are cheap to parse."""
-REQUEST_TYPE_MAX = 0x3F
-"""The highest request type. Types 0x40 to 0x7E are pushed by the broker, and replies have ``REPLY_BIT`` set."""
+REQUEST_TYPES = frozenset([*range(0x01, 0x40), *range(0x50, 0x7F)])
+"""The types that requests may have. The broker pushes types 0x40 to 0x4F, and replies have ``REPLY_BIT`` set."""
 
 
 def encode(message: Message) -> bytes:
@@ -60,7 +60,7 @@ def decode(type_: int, body: bytes) -> Message:
         _reject_unknown(type_, body)
     cls, checks, fields_min = decoder
     try:
-        if len(body) > LARGE_BYTES and type_ <= REQUEST_TYPE_MAX:
+        if len(body) > LARGE_BYTES and type_ in REQUEST_TYPES:
             check_value_count([body], REQUEST_VALUES_MAX)
         fields = loads_shaped(body)
     except ValueError as error:
@@ -72,7 +72,7 @@ def decode(type_: int, body: bytes) -> Message:
             check(value)
     except (InvalidRequest, PayloadTooLarge) as error:
         # A field has an invalid value. Only a request can get an error reply, so any other message ends the connection.
-        if type_ > REQUEST_TYPE_MAX:
+        if type_ not in REQUEST_TYPES:
             raise ProtocolError(error.message, detail=error.detail) from error
         error.detail["rid"] = fields[0]  # The error reply needs the request's ID, which was validated first.
         raise
@@ -80,7 +80,7 @@ def decode(type_: int, body: bytes) -> Message:
     # converted.
     except ProtocolError as error:
         converted = _convert_integral_floats(fields)
-        if type_ <= REQUEST_TYPE_MAX and converted is not None:
+        if type_ in REQUEST_TYPES and converted is not None:
             return decode(type_, dumps(converted))
         # This error ends the whole connection. The request's ID is included only as a debugging aid.
         if type(fields[0]) is int:
@@ -114,7 +114,7 @@ def _reject_shape(
     Anything else raises ``ProtocolError``, which ends the connection. ``checks`` holds one validator per field.
     """
     fields_max, name = len(checks), message_name(cls)
-    if type_ <= REQUEST_TYPE_MAX and type(fields) is list and len(fields) > fields_max:
+    if type_ in REQUEST_TYPES and type(fields) is list and len(fields) > fields_max:
         # Validate the first field, the request ID, because the error reply must carry it.
         checks[0](fields[0])
         message = f"{name} has {len(fields)} fields, but this broker supports only {fields_max}. Upgrade the broker"
@@ -133,7 +133,7 @@ def _reject_unknown(type_: int, body: bytes) -> NoReturn:
     An unknown request may come from a newer client, so only that request fails, with ``Unsupported``. The body is
     parsed just to find the request ID for the error reply. Any other type raises ``ProtocolError``.
     """
-    if not 0 < type_ <= REQUEST_TYPE_MAX:
+    if type_ not in REQUEST_TYPES:
         raise ProtocolError(f"unknown message type {type_:#04x}")
     try:
         check_value_count([body], REQUEST_VALUES_MAX)
@@ -220,6 +220,6 @@ _ENCODERS = {cls: _build_encoder(cls) for cls in MESSAGES.values()}
 assert len(MESSAGES) == len(_list_message_classes()), "two messages have the same type number"
 
 REQUESTS: list[type[messages.Request]] = [cls for cls in MESSAGES.values() if issubclass(cls, messages.Request)]
-assert {cls.TYPE for cls in REQUESTS} == {type_ for type_ in MESSAGES if type_ <= REQUEST_TYPE_MAX}, (
-    "a message must derive from Request if and only if its type number is at most REQUEST_TYPE_MAX"
+assert {cls.TYPE for cls in REQUESTS} == MESSAGES.keys() & REQUEST_TYPES, (
+    "a message must derive from Request if and only if its type number is in REQUEST_TYPES"
 )

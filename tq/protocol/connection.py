@@ -48,7 +48,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, message_name
+from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPES, decode, encode, message_name
 from tq.protocol.frames import FrameReader
 
 Message = m.Message
@@ -150,7 +150,7 @@ def _get_trigger(type_: int) -> Trigger:
         return Trigger.HELLO_REPLY
     if type_ == m.GoAway.TYPE:
         return Trigger.GOAWAY
-    if type_ <= REQUEST_TYPE_MAX:
+    if type_ in REQUEST_TYPES:
         return Trigger.REQUEST
     return Trigger.REPLY if type_ & REPLY_BIT else Trigger.PUSH
 
@@ -288,7 +288,7 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         Returns a RejectedRequest if the request is invalid or the connection has too many in flight. Raises
         ProtocolError if the client has violated the protocol.
         """
-        if type_ > REQUEST_TYPE_MAX:
+        if type_ not in REQUEST_TYPES:
             raise ProtocolError(f"message type {type_:#04x} is not a request")
         # An ordinary request never changes the state of an open connection, so the state transition is skipped.
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
@@ -364,7 +364,7 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         # After a protocol violation, only the final error may still be sent. That error has no request id.
         if self.state is State.BROKEN and not (type_ == _ERROR and message.rid is None):  # type: ignore[attr-defined]
             return b""
-        assert type_ > REQUEST_TYPE_MAX, f"a broker must not send {type(message).__name__}"
+        assert type_ not in REQUEST_TYPES, f"a broker must not send {type(message).__name__}"
         data = encode(message)
         if type_ & REPLY_BIT:
             rid: int | None = message.rid  # type: ignore[attr-defined]  # Every reply has a request ID.
@@ -404,7 +404,7 @@ class ClientConnection(_Connection[Message]):
         if self.state is State.CLOSED or self.state is State.BROKEN:
             return b""
         type_ = message.TYPE
-        assert type_ <= REQUEST_TYPE_MAX, f"a client must not send {type(message).__name__}"
+        assert type_ in REQUEST_TYPES, f"a client must not send {type(message).__name__}"
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has an ID.
         assert rid not in self._in_flight, f"request id {rid} is already in flight"
         data = encode(message)
@@ -419,7 +419,7 @@ class ClientConnection(_Connection[Message]):
 
     def _handle_frame(self, type_: int, body: bytes) -> Message:
         """Decode a message from the broker. Raise ProtocolError for a reply that matches no request in flight."""
-        if type_ <= REQUEST_TYPE_MAX:
+        if type_ in REQUEST_TYPES:
             raise ProtocolError(f"the broker sent request type {type_:#04x}, but only clients may send requests")
         message = decode(type_, body)
         # The broker sent this message on its own, rather than as a reply.

@@ -1,8 +1,8 @@
 """The client protocol's messages. Each is a frozen class with a type number.
 
-A request has a type number below 0x40 and starts with a request id ``rid`` (0 .. 2**32 - 1) chosen by the sender. Its
-reply has the type ``number | 0x80`` and starts with the same ``rid``. Any request can get an ``ErrorReply``. Messages
-that the broker pushes use the numbers 0x40 .. 0x7E and have no ``rid``.
+A request has a type number in ``codec.REQUEST_TYPES`` and starts with a request id ``rid`` (0 .. 2**32 - 1) chosen by
+the sender. Its reply has the type ``number | 0x80`` and starts with the same ``rid``. Any request can get an
+``ErrorReply``. Messages that the broker pushes use the numbers 0x40 .. 0x4F and have no ``rid``.
 
 The body is a CBOR array of the fields in declaration order. Trailing fields with a default may be omitted. Times are in
 milliseconds, and an ``Id`` is 16 bytes. A reply's ``index`` is the applied index at which the broker answered.

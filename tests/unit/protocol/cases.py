@@ -5,6 +5,7 @@ from __future__ import annotations
 from tq.protocol import messages as m
 from tq.protocol.messages import Message
 
+UNKNOWN_REQUEST_TYPE = 0x7E
 ID = bytes(range(16))
 SESSION = b"\xaa" * 16
 OP = b"\xbb" * 16

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.unit.protocol.cases import CASES, ERROR, ID, OP, SESSION
+from tests.unit.protocol.cases import CASES, ERROR, ID, OP, SESSION, UNKNOWN_REQUEST_TYPE
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError, Unsupported
 from tq.model import cbor
 from tq.protocol import codec
 from tq.protocol import fields as f
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, message_name
+from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPES, decode, encode, message_name
 from tq.protocol.frames import FrameReader
 from tq.protocol.messages import Message
 
@@ -30,12 +30,12 @@ def test_every_message_has_a_case() -> None:
 
 
 def test_each_request_has_its_reply() -> None:
-    requests = {type_ for type_ in MESSAGES if type_ <= REQUEST_TYPE_MAX}
+    requests = {type_ for type_ in MESSAGES if type_ in REQUEST_TYPES}
     replies = {type_ for type_ in MESSAGES if type_ & REPLY_BIT} - {m.ErrorReply.TYPE}
     assert {type_ | REPLY_BIT for type_ in requests} == replies
     for type_, cls in MESSAGES.items():
         first = attrs.fields(cls)[0].name
-        assert (first == "rid") == (type_ <= REQUEST_TYPE_MAX or bool(type_ & REPLY_BIT))
+        assert (first == "rid") == (type_ in REQUEST_TYPES or bool(type_ & REPLY_BIT))
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
@@ -257,7 +257,7 @@ def test_unknown_request_gets_error_reply() -> None:
         if type_ in MESSAGES:
             continue
         body = cbor.dumps([77, "whatever", {"a": 1}])
-        if 0 < type_ <= REQUEST_TYPE_MAX:
+        if type_ in REQUEST_TYPES:
             with pytest.raises(Unsupported, match=f"{type_:#04x}") as caught:
                 decode(type_, body)
             assert caught.value.detail == {"type": type_, "rid": 77}
@@ -304,7 +304,7 @@ def _valid_or_typed(type_: int, body: bytes) -> None:
     except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
         rejection = error
     if rejection is not None:
-        assert 0 < type_ <= REQUEST_TYPE_MAX
+        assert type_ in REQUEST_TYPES
         rid = rejection.detail["rid"]
         assert (rid is None and isinstance(rejection, Unsupported)) or 0 <= rid < 1 << 32
         return
@@ -366,8 +366,7 @@ def test_fast_grant_check_agrees_with_full_check(at: int, value: Any, length: in
     assert outcomes[0] == outcomes[1]
 
 
-@pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, 0x3F])
-@pytest.mark.usefixtures("unknown_request_type")
+@pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, UNKNOWN_REQUEST_TYPE])
 def test_request_with_too_many_values_is_not_decoded(monkeypatch: pytest.MonkeyPatch, type_: int) -> None:
     """Decoding it would block the broker for seconds."""
     read = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.protocol.cases import UNKNOWN_REQUEST_TYPE
 from tq import limits
 from tq.errors import BrokerUnavailable, InvalidRequest, ProtocolError, TqError, Unsupported, from_wire, to_wire
 from tq.model import cbor
@@ -186,12 +187,12 @@ def test_frames_are_small_before_hello() -> None:
 # ---- requests in flight ----------------------------------------------------------------------------
 
 
-def test_duplicate_request_id_is_rejected(unknown_request_type: int) -> None:
+def test_duplicate_request_id_is_rejected() -> None:
     pair = Pair()
     data = pair.client.send(m.Ping(1))
     with pytest.raises(AssertionError):
         pair.client.send(m.Stats(1))
-    for again in (data, encode_frame(unknown_request_type, cbor.dumps([1]))):
+    for again in (data, encode_frame(UNKNOWN_REQUEST_TYPE, cbor.dumps([1]))):
         broker = Pair().broker
         broker.receive_data(data + again)
         assert broker.next_event() == m.Ping(1)
@@ -263,12 +264,12 @@ def test_oversized_reply_leaves_request_in_flight() -> None:
 # ---- rejections and fatal errors -------------------------------------------------------------------
 
 
-def test_bad_request_does_not_affect_others(unknown_request_type: int) -> None:
+def test_bad_request_does_not_affect_others() -> None:
     pair = Pair()
     pair.send_to_broker(m.Ping(1))
     for raw, kind in (
         (encode_frame(m.GetTask.TYPE, cbor.dumps([2, b"short"])), InvalidRequest),
-        (encode_frame(unknown_request_type, cbor.dumps([2, "?"])), Unsupported),
+        (encode_frame(UNKNOWN_REQUEST_TYPE, cbor.dumps([2, "?"])), Unsupported),
         (encode_frame(m.Ping.TYPE, cbor.dumps([2, "?"])), Unsupported),
     ):
         pair.broker.receive_data(raw)
@@ -283,9 +284,9 @@ def test_bad_request_does_not_affect_others(unknown_request_type: int) -> None:
     assert pair.send_to_client(m.PingReply(1, 1)) == m.PingReply(1, 1)
 
 
-def test_unknown_request_without_an_id_closes(unknown_request_type: int) -> None:
+def test_unknown_request_without_an_id_closes() -> None:
     pair = Pair()
-    pair.broker.receive_data(encode_frame(unknown_request_type, cbor.dumps({})))
+    pair.broker.receive_data(encode_frame(UNKNOWN_REQUEST_TYPE, cbor.dumps({})))
     refused = pair.broker.next_event()
     assert isinstance(refused, RejectedRequest)
     assert refused.rid is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
+from tests.unit.protocol.cases import UNKNOWN_REQUEST_TYPE
 from tq.errors import InvalidRequest, TqError
 from tq.model import cbor
 from tq.protocol import addresses, codec
@@ -14,10 +15,10 @@ from tq.protocol.messages import GetTask
 TASK_ID = bytes(16)
 
 
-def test_decoding_errors_match_the_snapshot(snapshot: SnapshotAssertion, unknown_request_type: int) -> None:
+def test_decoding_errors_match_the_snapshot(snapshot: SnapshotAssertion) -> None:
     bodies = [{}, [1], [1, None], [1, b"short"], [1, TASK_ID, 16], [1, TASK_ID, 7, 0, False, 0], [-1, TASK_ID]]
     messages = []
-    for type_, body in [*((GetTask.TYPE, body) for body in bodies), (unknown_request_type, [1]), (0x7E, [1])]:
+    for type_, body in [*((GetTask.TYPE, body) for body in bodies), (UNKNOWN_REQUEST_TYPE, [1]), (0x4F, [1])]:
         with pytest.raises(TqError) as caught:
             codec.decode(type_, cbor.dumps(body))
         messages.append(f"{caught.value.code}: {caught.value.message}")

@@ -16,7 +16,7 @@ import attrs
 from tq.errors import TqError, check_leak
 from tq.model import task_spec
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
+from tq.protocol.codec import MESSAGES, REQUEST_TYPES
 from tq.util.redact import mask_secrets
 
 EXEMPT_MESSAGES: Final = frozenset(
@@ -117,6 +117,6 @@ def _can_contain_text(hint: Any) -> bool:
 _TEXT_FIELDS: Final = {
     kind: _text_fields(kind)
     for type_, kind in MESSAGES.items()
-    if type_ <= REQUEST_TYPE_MAX and kind not in EXEMPT_MESSAGES
+    if type_ in REQUEST_TYPES and kind not in EXEMPT_MESSAGES
 }
 """The fields to scan, for each request class."""

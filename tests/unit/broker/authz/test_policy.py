@@ -18,7 +18,7 @@ from tests.unit.broker.rig import Peer, cron_task, fail, task, task_id
 from tq.errors import from_wire
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Retry
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
+from tq.protocol.codec import MESSAGES, REQUEST_TYPES
 
 VISIBLE, DEAD, AFTER, RUNNING, NOWHERE = map(task_id, (1, 2, 3, 4, 99))
 HIDDEN, THEIR_DEAD, THEIR_GROUP, MY_GROUP = task_id(51), task_id(61), b"0 their group 00", b"my group 0000000"
@@ -126,7 +126,7 @@ TAKEN: dict[type[m.Message], Sequence[Fields]] = {
 
 
 def test_every_request_has_a_row() -> None:
-    assert set(ROWS) == {kind for type_, kind in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
+    assert set(ROWS) == {kind for type_, kind in MESSAGES.items() if type_ in REQUEST_TYPES}
 
 
 class Cluster:

@@ -11,7 +11,7 @@ from tq.broker.core.routing import HOLD_MS
 from tq.broker.handlers.dispatch import Dispatcher
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
+from tq.protocol.codec import MESSAGES, REQUEST_TYPES
 
 GROUP = b"g" * 16
 REQUESTS = {
@@ -119,7 +119,7 @@ def with_group(rig):
 
 
 def test_every_request_type_has_a_handler(rig):
-    request_types = {cls for type_, cls in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
+    request_types = {cls for type_, cls in MESSAGES.items() if type_ in REQUEST_TYPES}
     assert request_types == set(REQUESTS)
     assert set(rig.broker.dispatcher._handlers) == request_types
 
@@ -240,16 +240,15 @@ def test_requests_in_flight_are_limited():
     assert all(peer.answers[rid].items == [0] for rid in rids[: limits.REQUESTS_IN_FLIGHT_MAX])
 
 
-@pytest.mark.usefixtures("unknown_request_type")
 def test_unknown_request_is_unsupported(rig):
     peer = with_group(rig)
-    peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8118"))  # The body is malformed too.
+    peer.send_bytes(bytes.fromhex("00000003" + "7e" + "8118"))  # The body is malformed too.
     rig.settle()
     assert peer.fatal is not None
     assert peer.fatal.code == "PROTOCOL"
     peer = rig.connect()
     peer.is_reading = False
-    peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8107"))
+    peer.send_bytes(bytes.fromhex("00000003" + "7e" + "8107"))
     rig.settle()
     assert b"UNSUPPORTED" in peer.socket.to_client
     assert not peer.is_closed
