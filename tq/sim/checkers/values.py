@@ -98,15 +98,16 @@ def _find_writes(
     commands: Sequence[c.Command | TqError], applied: ApplyResult
 ) -> Iterator[tuple[bytes, int, int | None, ValueWrite, bool]]:
     """Yield each write with its task ID, fencing token and record number, and whether it was reported as stale."""
-    items: list[list[Any]]
     accepted = (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
     for command, response in zip(commands, applied.responses, strict=True):
-        if isinstance(command, c.ValuesSet) and isinstance(response, list):
-            items = command.items
+        if not isinstance(command, c.ValuesSet | c.Remember) or not isinstance(response, list):
+            continue
+        items: list[list[Any]] = command.items
+        if isinstance(command, c.ValuesSet):
             for (id, fence, *fields), answer in zip(items, response, strict=True):
                 yield id, fence, None, ValueWrite(*fields), answer not in accepted
-        elif isinstance(command, c.Remember) and isinstance(response, list):
-            items, (_time_ms, answers) = command.items, response
+        else:
+            _time_ms, answers = response
             for (id, fence, number, record, *_), answer in zip(items, answers, strict=True):
                 if (write := find_write(record)) is not None:
                     yield id, fence, number, write, answer not in accepted

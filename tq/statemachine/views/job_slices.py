@@ -30,7 +30,7 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     raw = txn.get(Table.JOBS, operation)
     assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
     job = BulkJob.decode(raw)
-    has_hooks = job.verb == JOB_CANCEL and txn.first(Table.KEYS, keys.HOOKS, keys.prefix_end(keys.HOOKS)) is not None
+    has_hooks = job.verb == JOB_CANCEL and bool(txn.scan(Table.KEYS, keys.HOOKS, keys.prefix_end(keys.HOOKS), 1))
     tasks_max = limits.JOB_SLICE_TASKS // 2 if has_hooks else limits.JOB_SLICE_TASKS
     if not job.states_left or Filter.from_command(job.filter).payload is None:
         return tasks_max
