@@ -183,6 +183,7 @@ OPERATIONS: dict[str, Operation] = {
     "await:batch-item":     awaits(lambda s: s.embed.task(s.item)),
     "submit:child":         submits(lambda s: s.double.task(s.item)),
     "submit:chain":         submits(lambda s: s.double.task(s.item).then(s.double)),
+    "submit:promise":       submits(lambda s: s.approval.task(s.name)),
     "submit:batch":         batch,
     "group:calls":          submits(lambda s: group(doubles(s)).then(s.total)),
     "group:chains":         submits(lambda s: group(call.then(s.double) for call in doubles(s))),

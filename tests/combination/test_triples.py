@@ -13,6 +13,7 @@ TRIPLES = [
     "await:chain timeout:asyncio pause:use-recorded",
     "key:id crash pause:run-new",
     "step:compensated timeout:fail-after retry:automatic",
+    "first:signal plain-task timeout:move-on-now",
 ]
 
 

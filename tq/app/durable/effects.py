@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from tq.app.effects import Effect
+from tq.errors import TqError
 from tq.util.event_loop import current_loop_library
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.step_log import StepLog
@@ -20,6 +22,22 @@ def flush_step_log(step_log: StepLog) -> Effect:
 def pause(step_log: StepLog, seconds: float) -> Effect:
     """Return an effect that sleeps for ``seconds``, or until the task is cancelled."""
     return Effect(partial(step_log.context.wait_cancelled, seconds), partial(async_sleep, seconds))
+
+
+def despite_cancellation(effect: Effect, timeout_s: float) -> Effect:
+    """Return an effect that runs ``effect`` in a cancelled coroutine. Its result is None after a timeout or an error.
+
+    The caller is about to raise the cancellation, which a request's error must not replace.
+    """
+
+    async def shielded() -> Any:
+        import anyio  # Blocking programs need not pay for this import.
+
+        with suppress(TqError), anyio.move_on_after(timeout_s, shield=True):
+            return await effect.arun()
+        return None
+
+    return Effect(effect.run, shielded)
 
 
 class Alarm:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import attrs
 
@@ -21,7 +21,7 @@ from tq.app import duplicates
 from tq.app.definition import TaskCall
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
-from tq.app.durable.effects import flush_step_log
+from tq.app.durable.effects import despite_cancellation, flush_step_log
 from tq.app.durable.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
 from tq.app.durable.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
 from tq.app.durable.sources import retry_during_outages
@@ -42,9 +42,12 @@ from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotF
 from tq.model import step_record
 from tq.worker.attempts.own_group import AttemptRef
 from tq.worker.context import CURRENT, Context
+from tq.worker.durable.branches import is_cancellation
 
 T = TypeVar("T")
 H = TypeVar("H", bound=HandleInterface)
+CONFIRM_TIMEOUT_S: Final = 1.0
+"""How long a cancellation may be delayed to find out whether the cancelled call has created a promise."""
 
 
 def create_operation(context: Context, name: str, fingerprint: Fingerprint, hint: Any = None) -> DurableOperation:
@@ -264,15 +267,37 @@ def submit_and_record(
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
-    outcomes = yield _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
-    if is_awaited:  # A wait needs only the ID that it waits for.
-        awaited = [outcomes[workflow.last].raw_id]
-        operation.append(step_record.encode_tasks(operation.key, workflow.name, awaited, timeout_ms, is_open=True))
-    else:
-        for index in _handle_indexes(workflow):
-            outcomes[index] = credit_own(outcomes[index], to_bytes("id", _derive_id(operation, index)))
-        _record_outcomes(operation, _handle_outcomes(workflow, outcomes))
+    send = _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
+
+    def record(outcomes: list[Submitted]) -> None:
+        if is_awaited:  # A wait needs only the ID that it waits for.
+            awaited = [outcomes[workflow.last].raw_id]
+            operation.append(step_record.encode_tasks(operation.key, workflow.name, awaited, timeout_ms, is_open=True))
+        else:
+            for index in _handle_indexes(workflow):
+                outcomes[index] = credit_own(outcomes[index], to_bytes("id", _derive_id(operation, index)))
+            _record_outcomes(operation, _handle_outcomes(workflow, outcomes))
+
+    try:
+        outcomes = yield send
+    except BaseException as error:
+        # The request may still take effect, and the broker closes only those promises that the history lists.
+        is_stopped = operation.step_log.context.cancelled  # A stopped attempt stores no more records.
+        must_confirm = is_cancellation(error) and not is_stopped and _is_owned_promise(workflow)
+        if must_confirm and (confirmed := (yield despite_cancellation(send, CONFIRM_TIMEOUT_S))):
+            record(confirmed)
+        raise
+    record(outcomes)
     return workflow.handle_for(outcomes)
+
+
+def _is_owned_promise(workflow: AnyWorkflow) -> bool:
+    """Return whether the workflow is a single promise without a key, which ends with the task that requests it."""
+    match workflow.nodes:
+        case [TaskNode(task=task)]:
+            return bool(task.chosen.get("promise") and task.chosen.get("kept_for"))
+        case _:
+            return False
 
 
 def _record_outcomes(operation: DurableOperation, outcomes: Sequence[Submitted]) -> None:

@@ -5,9 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
+import anyio
 import pytest
 
-from tq import App, Fatal, InvalidState, Retry, Settled, TaskFailed, WaitTimeout, current, sleep, step
+from tq import (
+    App,
+    ClientMiddleware,
+    Fatal,
+    InvalidState,
+    Retry,
+    Settled,
+    TaskFailed,
+    WaitTimeout,
+    current,
+    first,
+    sleep,
+    step,
+)
 from tq.store import keys
 from tq.store.tables import Table
 from tq.testing import MemoryBroker, memory_broker
@@ -77,6 +91,40 @@ def gives_up(key: str | None) -> None:
 def test_finished_task_closes_only_promises_without_a_key(broker: MemoryBroker, key: str | None, state: str) -> None:
     gives_up.submit(key).result()
     assert [promise.state for promise in broker.client.list(type="approval").tasks] == [state]
+
+
+class CancelOnSubmit(ClientMiddleware):
+    """Cancels the caller just as it sends a submission, so that it never receives the response."""
+
+    scope: anyio.CancelScope | None = None
+
+    def before_submit(self, spec):
+        if self.scope is not None:
+            self.scope.cancel()
+        return spec
+
+
+@pytest.mark.parametrize("call", ["submit", "result", "first"])
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+@pytest.mark.parametrize("decorator", ["task", "durable_task"])
+def test_promise_is_closed_if_its_submission_was_cancelled(decorator: str, runtime: str, call: str) -> None:
+    app = App()
+    approval = app.promise("approval", bool)
+
+    @getattr(app, decorator)(name="impatient", runtime=runtime)
+    async def impatient() -> None:
+        await sleep(0)
+        request = approval.task()
+        calls = {"submit": request.asubmit, "result": request.aresult, "first": lambda: first(request, DAY)}
+        with anyio.CancelScope() as canceller.scope:
+            await calls[call]()
+
+    canceller = CancelOnSubmit()
+    with memory_broker() as broker, app.use(broker.new_client(middleware=[canceller])):
+        broker.worker(app)
+        impatient.submit().result(timeout=60)
+        broker.advance(1)
+        assert [promise.state for promise in broker.client.list(type="approval").tasks] == ["cancelled"]
 
 
 @app.task
