@@ -52,10 +52,10 @@ class SimulatedStage:
         self.injector = TriggeredCrashes(triggers) if setup.crashes else CrashInjector(0)
         self._broker = broker
         self._workers = {}
-        self._task_client = broker.client
+        self._api_key, self._task_client = None, broker.client
         if setup.has_restricted_key:
-            key = self.client.create_key("worker", "worker", queues=[MAIN, CHILD_QUEUE]).key
-            self._task_client = broker.new_client(api_key=key, insecure=True)
+            self._api_key = self.client.create_key("worker", "worker", queues=[MAIN, CHILD_QUEUE]).key
+            self._task_client = broker.new_client(api_key=self._api_key)
 
     @property
     def now(self) -> datetime:
@@ -75,7 +75,7 @@ class SimulatedStage:
                 self._start_worker(app)
 
     def _start_worker(self, app) -> None:
-        self._workers[app] = self._broker.worker(app, concurrency=SLOTS)
+        self._workers[app] = self._broker.worker(app, concurrency=SLOTS, api_key=self._api_key)
         self._workers[app].writes = self.injector
 
 

@@ -30,6 +30,7 @@ class SimulatedClient(Client):
     def __init__(self, runtime: SimRuntime, history: HistoryRecorder, **options: Any) -> None:
         self._runtime = runtime
         self._history = history
+        self._has_own_key = options.get("api_key") is not None
         self.clock = runtime.clock
         super().__init__(
             runtime.addresses, clock=runtime.clock, random=runtime.random.fork(), name="tq-testing", **options
@@ -37,12 +38,16 @@ class SimulatedClient(Client):
 
     def _create_driver(self) -> None:
         """Create the simulated replacement for the component that performs the client's network I/O (the driver)."""
-        self.driver = SimulatedDriver(self._core, self._runtime, self._history)
+        self.driver = SimulatedDriver(self._core, self._runtime, self._history, self.read_auth)
         self._driver = self.driver  # type: ignore[assignment]  # It has the same interface.
         self._run = self.driver.run
         # The real client objects to a blocking wait on any event loop. Here that applies only inside an async task
         # handler, because a blocking call from the test itself advances the simulation.
         self._operations.would_block_loop = is_in_async_handler
+
+    def read_auth(self) -> list[str] | None:
+        """Return the credentials of the ``api_key`` argument. A key in the environment belongs to a real cluster."""
+        return self._connection_options.read_auth() if self._has_own_key else None
 
     def close(self) -> None:
         self.driver.close()

@@ -96,11 +96,13 @@ class ReconnectingConnection:
         on_hello: Called when a handshake completes.
         on_message: Called with each message after that.
         on_lost: Called when an open connection is lost.
+        api_key: The API key to send in HELLO, if any.
     """
 
     def __init__(
         self, network: Network, endpoint: str, client_name: str, addresses: AddressRotation, random: Random,
         on_hello: Callable[[m.HelloReply], None], on_message: Callable[[m.Message], None], on_lost: Callable[[], None],
+        api_key: str | None = None,
     ) -> None:  # fmt: skip
         self.addresses = addresses
         # Whether the broker has accepted the handshake on the current connection.
@@ -109,6 +111,7 @@ class ReconnectingConnection:
         self._network = network
         self._endpoint = endpoint
         self._client_name = client_name
+        self._auth = None if api_key is None else ["key", api_key]
         self._random = random
         self._on_hello = on_hello
         self._on_message = on_message
@@ -178,7 +181,7 @@ class ReconnectingConnection:
         self._protocol = ClientConnection()
         # During the handshake, `_due_ms` is its deadline.
         self._due_ms = self._network.now_ms + HELLO_REPLY_TIMEOUT_MS
-        self.send([build_hello(self._client_name)])
+        self.send([build_hello(self._client_name, self._auth)])
         return True
 
     def _read(self, data: bytes) -> None:

@@ -29,6 +29,8 @@ from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
 from tq.testing.time_skip import TimeSkip
 
 ENDPOINT = "client"
+ReadAuth = Callable[[], list[str] | None]
+"""Returns the credentials for a new connection, or None without an API key."""
 
 
 @attrs.frozen(eq=False)
@@ -43,12 +45,13 @@ class SleepingHandler:
 class SimulatedDriver(Runner):
     """Replaces the blocking client's I/O driver. It is an ``Actor`` of the simulation."""
 
-    def __init__(self, core: ClientCore, runtime: SimRuntime, history: HistoryRecorder) -> None:
+    def __init__(self, core: ClientCore, runtime: SimRuntime, history: HistoryRecorder, read_auth: ReadAuth) -> None:
         self.on_work_submitted: Callable[[list[m.Message]], None] = lambda requests: (
             None
         )  # Called after requests that can create work.
         self.clock = runtime.clock
         self._core = core
+        self._read_auth = read_auth
         self._runtime = runtime
         # Records every request and response, so that the simulation can check tq's guarantees.
         self._history = history
@@ -323,7 +326,7 @@ class SimulatedDriver(Runner):
         except ConnectFailed as error:
             self._core.on_connect_failed(str(error))
         else:
-            self._core.on_connected()
+            self._core.on_connected(self._read_auth())
 
     def _disconnect(self) -> None:
         if self._connection is not None:

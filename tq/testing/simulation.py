@@ -152,7 +152,7 @@ class Simulation:
         """Return an additional ``Client`` with its own connection. It is closed when the simulation ends.
 
         Args:
-            **options: ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
+            **options: ``api_key``, ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
         """
         client = self._new_client(**options)
         self._stack.callback(client.close)
@@ -171,7 +171,7 @@ class Simulation:
         """Return an additional ``AsyncClient``, for use as ``async with broker.new_async_client() as client``.
 
         Args:
-            **options: ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
+            **options: ``api_key``, ``timeout``, ``unreachable_timeout`` and ``middleware``, as for ``Client``.
         """
         client = self._new_client(**options)
         self._stack.callback(client.close)
@@ -199,7 +199,13 @@ class Simulation:
             self.use(app)
 
     def worker(
-        self, app: Any, *, queues: Iterable[str] | None = None, concurrency: int = 4, name: str | None = None
+        self,
+        app: Any,
+        *,
+        queues: Iterable[str] | None = None,
+        concurrency: int = 4,
+        name: str | None = None,
+        api_key: str | None = None,
     ) -> Worker:
         """Start a simulated worker, which runs tasks whenever the simulation advances.
 
@@ -210,6 +216,8 @@ class Simulation:
             queues: The queues to take tasks from. Defaults to all queues that the app's tasks declare.
             concurrency: The maximum number of tasks that the worker runs concurrently.
             name: The worker's name. Defaults to ``worker-1``, ``worker-2`` and so on.
+            api_key: The worker's API key, from ``client.create_key``. Without one, the worker has all permissions. The
+                requests that its tasks make use the app's client.
 
         Returns:
             A ``Worker`` that the test can kill, freeze or stop.
@@ -227,7 +235,7 @@ class Simulation:
             self.use(app)
         worker = Worker(
             self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,
-            concurrency=concurrency, name=name, declares_schedules=self._runs_schedules,
+            concurrency=concurrency, name=name, declares_schedules=self._runs_schedules, api_key=api_key,
         )  # fmt: skip
         self._workers.append(worker)
         if worker.core.settings.declared_hooks:  # A task that finishes before the declaration would have no hook.
@@ -239,7 +247,7 @@ class Simulation:
 
         Args:
             app: The ``App`` to run.
-            **options: ``queues``, ``concurrency`` and ``name``, as for ``worker``.
+            **options: ``queues``, ``concurrency``, ``name`` and ``api_key``, as for ``worker``.
 
         Returns:
             The new ``Worker``.

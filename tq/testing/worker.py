@@ -100,6 +100,7 @@ class Worker:
         concurrency: int,
         name: str,
         declares_schedules: bool = True,
+        api_key: str | None = None,
     ) -> None:
         """Start the worker in the simulation ``world``. ``history`` records its attempts for the final guarantee
         checks.
@@ -132,11 +133,12 @@ class Worker:
         self.core.attempts.on_failure = create_failure_notifier(middleware)
         self._connection = ReconnectingConnection(
             world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
-            self.core.on_connected, self.core.on_message, self.core.on_disconnected,
+            self.core.on_connected, self.core.on_message, self.core.on_disconnected, api_key,
         )  # fmt: skip
         self._heartbeat_connection = ReconnectingConnection(
             world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
+            api_key,
         )  # fmt: skip
         self._heartbeat_due_ms: int | None = None  # When the next heartbeat is due, or None without a session.
         self._unanswered_heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.

@@ -15,6 +15,7 @@ from tq import (
     App,
     Fatal,
     InvalidRequest,
+    PermissionDenied,
     Retry,
     Snooze,
     TaskCancelled,
@@ -446,3 +447,25 @@ def test_second_app_that_a_task_uses_submits_to_the_test_broker() -> None:
             "publish": "completed",
             "render": "pending",
         }
+
+
+def test_client_has_only_the_permissions_of_its_api_key() -> None:
+    with memory_broker() as broker:
+        client = broker.new_client(api_key=broker.client.create_key("shop", "app", queues=["mail"]).key)
+        client.submit("echo", b"", queue="mail")
+        with pytest.raises(PermissionDenied):
+            client.submit("echo", b"", queue="billing")
+
+
+def test_worker_has_only_the_permissions_of_its_api_key() -> None:
+    with memory_broker() as broker:
+        broker.run(app, api_key=broker.client.create_key("shop", "app").key)
+        with pytest.raises(PermissionDenied):
+            broker.advance(1)
+
+
+def test_api_key_in_the_environment_is_not_sent_to_the_test_broker(monkeypatch: pytest.MonkeyPatch) -> None:
+    with memory_broker() as other:
+        monkeypatch.setenv("TQ_API_KEY", other.client.create_key("shop", "app").key)
+    with memory_broker() as broker:
+        assert broker.client.list().tasks == []
