@@ -16,6 +16,7 @@ import anyio
 from tests.combination.journal import Journal
 from tests.combination.setup import Release, Setup
 from tq import App, Fatal, Finished, Retry, Snooze, Workflow, current, step
+from tq.testing.simulation import START
 
 CHILD_QUEUE = "children"
 MAY_STAY = "may-stay"
@@ -113,18 +114,25 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     # A restricted API key may use only the limits whose names match its queues.
     requests = app.limit(CHILD_QUEUE, rate=f"1/{round(LONG_WAIT_S[setup.broker] * 1000)}ms burst 1")
 
+    def note_limited_call() -> None:
+        if setup.broker == "simulated":
+            journal.write("limited call", (app.client.clock.wall_ms() - START.timestamp() * 1000) / 1000)
+
     @a_step(limits=[requests])
     def ask(item: Item) -> Item:
+        note_limited_call()
         return work("ask", item, current().step_id)
 
     @a_step(limits=[requests])
     def back_off(item: Item) -> Item:
+        note_limited_call()
         if journal.is_first_time("back_off", current().step_id):
             raise Snooze(LONG_WAIT_S[setup.broker], pause=requests)
         return work("back_off", item, current().step_id)
 
     @a_task(delay=delay_s, limits=[requests])
     def quote(item: Item) -> Item:
+        note_limited_call()
         return work("quote", item, current().id)
 
     @a_task(delay=delay_s)
@@ -146,6 +154,7 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
 
     @app.batch_task(name="embed", limits=[requests], **batch_options)
     def embed(items: list[Item]) -> list[Item | Exception]:
+        note_limited_call()
         return [
             work("embed", item, id) if item.amount else Fatal("nothing to embed")
             for item, id in zip(items, current().item_ids, strict=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.combination.journal import Journal
+from tests.combination.library import LONG_WAIT_S
 from tests.combination.rules import Differs, Pauses, Rejected, Repeats, RepeatsWithNewKey, StopsEarly, find_allowances
 
 
@@ -70,6 +71,16 @@ def check_compensations(journal: Journal, has_completed: bool, generations: int)
         yield "a completed task was compensated"
     if not has_completed and generations == 1 and started - compensated:
         yield "a step was not compensated"
+
+
+def check_rate_limit(journal: Journal) -> Iterator[str]:
+    """Check that no more calls have started than the limit has allowed since the broker started.
+
+    Two calls can start closer together than the limit's interval, because a call may start long after its admission.
+    """
+    for earlier_calls, (started_s,) in enumerate(journal.read("limited call")):
+        if started_s < earlier_calls * LONG_WAIT_S["simulated"]:
+            yield "a call exceeded the rate limit"
 
 
 def _without(seen: list, labels: set[str]) -> list:
