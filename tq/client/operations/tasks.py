@@ -44,6 +44,7 @@ from tq.errors import (
     BrokerUnavailable,
     InvalidRequest,
     NotFound,
+    PayloadTooLarge,
     PermissionDenied,
     ProtocolError,
     Unsupported,
@@ -54,6 +55,7 @@ from tq.model.task_spec import JSON
 from tq.protocol import messages as m
 
 PARTS_ALL = 7
+PARTS_PAYLOAD = 1
 PARTS_OUTCOME = 6  # The result and the history.
 PARTS_RESULT = 2
 LIST_RESERVE_MS = 5_000  # The part of a page's timeout that is reserved for its last request.
@@ -110,9 +112,19 @@ class Operations(
         raw = to_bytes("id", id)
         parts = check_integer("parts", parts, 0, PARTS_ALL)
         check_bool("linearizable", linearizable)
-        reply = yield from self.request(
-            lambda rid: m.GetTask(rid, raw, parts, self.read_index(min_index), linearizable), m.GetReply, timeout
-        )
+
+        def read(parts: int) -> Operation[m.GetReply]:
+            return self.request(
+                lambda rid: m.GetTask(rid, raw, parts, self.read_index(min_index), linearizable), m.GetReply, timeout
+            )
+
+        try:
+            reply = yield from read(parts)
+        except PayloadTooLarge:
+            # The payload and the result may each fill most of a message. A task with a result no longer changes.
+            reply = yield from read(parts & ~PARTS_PAYLOAD)
+            if parts & PARTS_PAYLOAD:
+                reply.task["payload"] = (yield from read(PARTS_PAYLOAD)).task["payload"]
         info = decode.task_info(reply.task, reply.index)
         return (yield from self._with_celery_result(info, timeout)) if info.celery and parts & PARTS_RESULT else info
 
