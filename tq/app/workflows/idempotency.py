@@ -21,6 +21,7 @@ from tq import limits
 from tq.app.workflows.nodes import GroupNode, Nodes, TaskNode
 from tq.app.workflows.submit import BATCH_BYTES_MAX
 from tq.client.ids import to_bytes, to_text
+from tq.client.validation import check_text
 from tq.errors import InvalidRequest
 from tq.model.enums import WORKFLOW_HEADER
 
@@ -71,8 +72,10 @@ def _check_atomic(tasks: Collection[TaskNode]) -> None:
 
 def _own_name(node: TaskNode) -> str | None:
     """Return the ID or idempotency key that the user gave a task, or None."""
-    id = node.explicit_id
-    return node.task.chosen.get("idempotency_key") if id is None else to_bytes("id", id).hex()
+    if node.explicit_id is not None:
+        return to_bytes("id", node.explicit_id).hex()
+    key = node.task.chosen.get("idempotency_key")
+    return None if key is None else check_text("idempotency_key", key)
 
 
 def _describe(node: TaskNode | GroupNode) -> list[Any]:

@@ -102,6 +102,11 @@ def test_task_with_its_own_key_is_shared_between_workflows(broker):
     assert shared.task(1).then(add).then(add).submit(idempotency_key="b").steps[0].id == alone.id
 
 
+def test_invalid_key_of_a_task_is_rejected(broker):
+    with pytest.raises(InvalidRequest, match="idempotency_key"):
+        add.options(idempotency_key=b"add-1").task(1).then(add).submit(idempotency_key="k")
+
+
 def test_chain_whose_tasks_have_their_own_keys_cannot_grow(broker):
     head = add.options(idempotency_key="head").task(1)
     head.submit(idempotency_key="k")
