@@ -27,6 +27,7 @@ from tq.app.limit import Limit, LimitRegistry
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
+from tq.app.serialization.custom_codecs import encrypts
 from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
 from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
@@ -157,6 +158,7 @@ class App(CopiedByReference):
             self._client_options["middleware"] = tuple(middleware)
         self._tasks: dict[str, Task[..., Any] | AsyncTask[..., Any]] = {}
         self._promises: dict[str, Promise[Any]] = {}
+        self._definitions: dict[str, Definition] = {}
         self._hooks: dict[str, Hook] = {}  # By the watched task's name.
         self._handlers = Handlers()
         self._crons = CronRegistry()
@@ -431,6 +433,7 @@ class App(CopiedByReference):
             resources=definition.resources,
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
+        self._definitions[definition.name] = definition
 
     def on_finished(
         self,
@@ -455,7 +458,7 @@ class App(CopiedByReference):
             queue: The hook's queue. Use a separate one, so that a bulk cancellation does not refill the task's queue.
             states: The final states that trigger the hook. Defaults to all of them.
             **options: The options of ``App.task``, except for ``unique``, ``expires_in`` and per-key options.
-                ``retry`` defaults to 25 attempts.
+                ``retry`` defaults to 25 attempts, and ``codec`` to the task's codec if that one encrypts.
 
         Raises:
             ConfigError: The task already has a hook, or the function, a parameter or an option's value is invalid.
@@ -489,12 +492,19 @@ class App(CopiedByReference):
     def _declare_hook(
         self, task: BoundTask[..., Any], function: Callable[..., Any], states: Iterable[str], options: Mapping[str, Any]
     ) -> None:
-        definition = self._define(function, options)
+        # The hook receives decrypted arguments, which can end up in its result, its values and its steps' records.
+        default_codec = task.definition.codec if encrypts(task.definition.codec) else None
+        definition = self._define(function, {**options, "codec": options.get("codec") or default_codec})
         if task.name in self._hooks:
             raise ConfigError(
                 f"cannot register hook {definition.name}: task {task.name} already has the hook "
                 f"{self._hooks[task.name].definition.name}, and a task can have only one. Combine the two functions, "
                 "and branch on `task.state`."
+            )
+        if definition.name in self._definitions:
+            raise ConfigError(
+                f"cannot register hook {definition.name} for task {task.name}: another task or hook has this name. "
+                "Pass a different `name=`. A function that watches several tasks needs one name for each."
             )
         hook, limits = Hook(task, definition, states, options), None
         if options.get("limits") is not None:
@@ -572,7 +582,7 @@ class App(CopiedByReference):
             approval.complete("order-17", True)  # for example, in a web request handler
             ```
         """
-        if name in self._promises or name in self._tasks:
+        if name in self._promises or name in self._definitions:
             raise ConfigError(
                 f"cannot declare promise {name!r}: a task or another promise already has this name. Choose a "
                 "different name."
@@ -715,6 +725,11 @@ class App(CopiedByReference):
         return MappingProxyType(self._tasks)
 
     @property
+    def definitions(self) -> Mapping[str, Definition]:
+        """The functions and codecs of the app's tasks and hooks, by task type."""
+        return self._definitions
+
+    @property
     def queues(self) -> list[str]:
         """The sorted names of the queues that the app's tasks and hooks declare."""
         return sorted({task.queue for task in self._tasks.values()} | {hook.queue for hook in self._hooks.values()})
@@ -761,13 +776,13 @@ class App(CopiedByReference):
 
     def decode(self, info: TaskInfo) -> Any:
         """Deserialize a task's result, using the declared return type if this app has the task."""
-        task, promise = self._tasks.get(info.type), self._promises.get(info.type)
+        definition, promise = self._definitions.get(info.type), self._promises.get(info.type)
         if promise is not None:
             promise_task = promise.question(key=None)  # The task that represents the promise in the broker.
             return promise_task.decode(info)
         data, content_type = info.result or b"", info.result_content_type or ""
-        if task is not None:
-            return task.definition.decode_result(data, content_type)
+        if definition is not None:
+            return definition.decode_result(data, content_type)
         return self.codec.decode(data, content_type, Any) if data or content_type else None
 
     # ---- Clients -------------------------------------------------------------------------------------

@@ -122,6 +122,8 @@ class Hook:
             # A follower might still show the task as running.
             info: TaskInfo = yield client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True)
         except NotFound as error:
+            if error.detail.get("purged"):  # Only the rerun of a completed hook can outlive its task.
+                raise BadArguments(InvalidRequest(f"cannot run the hook, because {error.message}")) from error
             error.add_note("A hook's worker needs an API key that may access the watched task's queue.")
             raise
         if info.type != self.watched.name:
@@ -166,6 +168,8 @@ class Hook:
         state: Any = info.state
         if state != "completed":
             return Finished(info.id, state, info.reason, error=remote_error(info))
+        if info.result is None:
+            raise BadArguments(InvalidRequest(f"cannot run the hook, because the result of task {info.id} has expired"))
         try:
             return Finished(info.id, state, info.reason, result=self.watched.decode(info))
         except InvalidRequest as error:
@@ -177,23 +181,43 @@ class Hook:
         if not self._argument_names:
             return {}
         watched = self.watched.definition
-        # An omitted argument had its default, unless a previous task of a workflow may have supplied it.
-        defaults = {} if info.depends_on and CRON_HEADER not in info.headers else watched.parameters.defaults
         decoded, arguments = self._decode(info, watched.hints), {}
         for name in self._argument_names:
             # An invalid argument is a common cause of a dead task, and must not hide the other arguments.
             values = decoded if isinstance(decoded, dict) else self._decode(info, self._single_hints[name])
-            if isinstance(values, dict) and (name in values or name in defaults):
-                arguments[name] = values[name] if name in values else defaults[name]
+            if isinstance(values, dict):
+                values = self._omitted_arguments(info, values) | values
+            if isinstance(values, dict) and name in values:
+                arguments[name] = values[name]
             elif name in self.definition.parameters.required:
-                cause = "its payload does not contain it" if isinstance(values, dict) else values
-                raise BadArguments(
-                    InvalidRequest(
-                        f"{self.definition.name}() cannot get the argument {name!r} of task {info.id}: {cause}. Give "
-                        "the hook's parameter a default, and then retry the hook"
-                    )
-                )
+                raise self._unavailable_error(info, name, values)
         return arguments
+
+    def _omitted_arguments(self, info: TaskInfo, passed: dict[str, Any]) -> dict[str, Any]:
+        """Return the values that the watched task's parameters had if they are not in its payload."""
+        parameters = self.watched.definition.parameters
+        empty: dict[str | None, Any] = {parameters.var_args: [], parameters.var_kwargs: {}}
+        omitted = {name: value for name, value in empty.items() if name is not None}
+        # Each dependency supplies at most one argument. A default is certain only if the required ones account for all.
+        suppliers = 0 if CRON_HEADER in info.headers else sum(on != "failure" for _id, on in info.depends_on)
+        if suppliers <= len(set(parameters.required) - passed.keys()):
+            omitted |= parameters.defaults
+        return omitted
+
+    def _unavailable_error(self, info: TaskInfo, name: str, decoded: dict[str, Any] | Exception) -> Exception:
+        """Return the error for a required argument that the watched task's payload does not provide."""
+        if isinstance(decoded, dict):
+            cause = "a previous task may have supplied it" if info.depends_on else "its payload does not contain it"
+        elif isinstance(decoded, InvalidRequest):
+            cause = decoded.message
+        else:  # The codec may depend on a service, so the hook is retried, as a task would be.
+            return decoded
+        return BadArguments(
+            InvalidRequest(
+                f"{self.definition.name}() cannot get the argument {name!r} of task {info.id}: {cause}. Give the "
+                "hook's parameter a default, and then retry the hook"
+            )
+        )
 
     @cached_property
     def _single_hints(self) -> dict[str, Hints]:
@@ -201,17 +225,15 @@ class Hook:
         hints = self.watched.definition.hints
         return {name: Hints(dict.fromkeys(hints, Any) | {name: hints[name]}) for name in self._argument_names}
 
-    def _decode(self, info: TaskInfo, hints: Hints) -> dict[str, Any] | str:
-        """Return the watched task's arguments by name, or the reason why its payload cannot be decoded."""
+    def _decode(self, info: TaskInfo, hints: Hints) -> dict[str, Any] | Exception:
+        """Return the watched task's arguments by name, or the codec's error."""
         codec = guarded(self.watched.definition.codec)
         try:
             return dict(codec.decode(info.payload or b"", info.content_type or "", hints))
-        except InvalidRequest as error:
-            return error.message
         except OSError:  # The codec may depend on a service, so a retry may help.
             raise
         except Exception as error:  # noqa: BLE001  # A custom codec can raise anything.
-            return f"its codec raised {type(error).__name__}"
+            return error
 
 
 class HookInvoker(TaskInvoker):

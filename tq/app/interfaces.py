@@ -44,6 +44,9 @@ class AppInterface(Protocol):
     def tasks(self) -> Mapping[str, RegisteredTask]: ...
 
     @property
+    def definitions(self) -> Mapping[str, Definition]: ...
+
+    @property
     def client(self) -> Client: ...
 
     @property
@@ -60,5 +63,10 @@ class AppInterface(Protocol):
 
 
 def codecs_of(app: AppInterface) -> list[Codec]:
-    """Return the app's codec and those of its tasks."""
-    return [app.codec, *(task.definition.codec for task in app.tasks.values())]
+    """Return the app's codec and those of its tasks and hooks."""
+    return [app.codec, *(definition.codec for definition in app.definitions.values())]
+
+
+def codec_of(app: AppInterface, type_: str) -> Codec:
+    """Return the codec of a task or hook, or the app's codec if the app does not declare that type."""
+    return app.definitions[type_].codec if type_ in app.definitions else app.codec

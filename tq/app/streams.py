@@ -17,7 +17,7 @@ import attrs
 from tq import limits
 from tq.app.durable.step_keys import digest
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
-from tq.app.interfaces import AppInterface
+from tq.app.interfaces import AppInterface, codec_of
 from tq.client.fork_safety import register_for_fork
 from tq.client.operations.streams import END, Part, StreamPage, check_offset, decode_entries, encode_part
 from tq.client.sync_client import Client
@@ -290,8 +290,8 @@ class _Subscriber:
         """
         if self._codec is None:
             # `parts=0` omits the task's payload and result.
-            task = self._app.tasks.get((yield client_call(self._app, Client.get, self._task_id, parts=0)).type)
-            self._codec = self._app.codec if task is None else task.definition.codec
+            task = yield client_call(self._app, Client.get, self._task_id, parts=0)
+            self._codec = codec_of(self._app, task.type)
         if _simulated_client(self._app) is not None:
             offset = self._offset or 0
             rows, self.is_finished = yield client_call(self._app, _SimulatedClient.handed_out, self._task_id, offset)

@@ -9,7 +9,7 @@ from tq.app.durable.context import context_outside_step
 from tq.app.durable.set_value import set_value
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
-from tq.app.interfaces import AppInterface
+from tq.app.interfaces import AppInterface, codec_of
 from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.serialization.custom_codecs import guarded
 from tq.client.ids import TaskId, to_bytes
@@ -50,7 +50,8 @@ class Value(Generic[T]):
     def set(self, value: T) -> None:
         """Set this value for the current task. Do not ``await`` the call, which does not wait for the broker.
 
-        The value is stored before the task's outcome. Outside a worker, the value is only validated.
+        The value is stored before the task's outcome. Outside a task, the value is only validated. That includes a
+        thread that the task starts, unless it runs in a copy of the task's context (``contextvars.copy_context``).
 
         In the function of an ``@app.durable_task``, each call adds a record to the step history, and a replay of that
         call publishes nothing. Inside a step or in a plain task, the call adds no record, rapid calls are merged, and
@@ -65,16 +66,14 @@ class Value(Generic[T]):
         """
         context = CURRENT.get(None)
         codec: Codec = (context and context.codec) or self.app.codec
+        is_raw = value is None or isinstance(value, bytes)
         try:
-            if isinstance(codec, JsonCodec) and self.hint is not Any and (value is None or isinstance(value, bytes)):
+            if is_raw and isinstance(codec, JsonCodec) and self.hint is not Any:
                 # The default codec passes these through without validating them, unless they are in a list.
                 codec.encode([value], list[self.hint])  # type: ignore[name-defined]  # The type is computed.
             content_type, data = guarded(codec).encode(value, self.hint)
         except InvalidRequest as error:
-            reason = error.detail.get("why") if value is None or isinstance(value, bytes) else None
-            raise InvalidRequest(
-                f"cannot set the value {self.name!r}: {reason or error.message}", detail=error.detail
-            ) from error
+            raise _codec_error(f"cannot set the value {self.name!r}", error, has_location=not is_raw) from error
         check_value_size(self.name, data)
         if context is not None and context.channel is not None:
             if isinstance(context, BatchContext):
@@ -176,7 +175,16 @@ def _fetch(value: Value[Any], id: bytes, after: int, wait_s: float | None) -> Ef
 
 def _decode(value: Value[T], seen: TaskValues) -> T:
     """Decode a value with the codec of the task that set it."""
-    task, stored = value.app.tasks.get(seen.type), seen.values[value.name]
-    codec = value.app.codec if task is None else task.definition.codec
-    decoded: T = guarded(codec).decode(stored.data, stored.content_type, value.hint)
+    stored, codec = seen.values[value.name], guarded(codec_of(value.app, seen.type))
+    try:
+        decoded: T = codec.decode(stored.data, stored.content_type, value.hint)
+    except InvalidRequest as error:
+        raise _codec_error(f"cannot read the value {value.name!r} of task {seen.id}", error) from error
     return decoded
+
+
+def _codec_error(failure: str, error: InvalidRequest, *, has_location: bool = True) -> InvalidRequest:
+    """Return a codec's error without its label, because codecs take every value for a task's result."""
+    location = has_location and error.detail.get("location")
+    reason = error.detail.get("why", error.message) if "label" in error.detail else error.message
+    return InvalidRequest(f"{failure}: {f'at {location}: ' if location else ''}{reason}", detail=error.detail)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from tests.combination.codecs import KeyServiceError, WithNonce
 from tests.unit.cli.fake import FakeClient, run
 from tq import App, Client, Fatal, Finished, HookInfo, InvalidState, Retry, Workflow, resource, sleep
 from tq.errors import ConfigError
@@ -111,6 +112,91 @@ def test_argument_from_a_previous_task_is_not_mistaken_for_the_tasks_default():
     with inline(shop.app):
         assert price.task().then(shop.checkout, order="o-1").submit().result() == Receipt(9)
     assert [cents for _task, _order, cents in shop.calls] == [-1]
+
+
+def test_hook_receives_the_omitted_arguments_that_no_previous_task_can_have_supplied():
+    app, calls = App(), []
+
+    @app.task(retry=Retry(max_attempts=1))
+    def fetch(page: int) -> int:
+        return 1 // page
+
+    @app.task
+    def convert(number: int, *flags: str, language: str = "en") -> None: ...
+
+    @app.on_finished(convert, queue="hooks")
+    def record(task: Finished[None], flags: list[str], language: str) -> None:
+        calls.append((task.state, flags, language))
+
+    with inline(app) as broker:
+        convert.submit(1)
+        fetch.task(1).then(convert).submit()
+        fetch.task(0).on_failure(convert, 1).submit()
+        broker.run_until_done()
+    assert calls == [("completed", [], "en")] * 3
+
+
+@pytest.mark.slow
+def test_payload_and_result_may_exceed_one_message_together():
+    app, calls, data = App(), [], bytes(9 << 20)
+
+    @app.task
+    def echo(data: bytes) -> bytes:
+        return data
+
+    @app.on_finished(echo, queue="hooks")
+    def record(task: Finished[bytes], data: bytes) -> None:
+        calls.append((len(task.result), len(data)))
+
+    with inline(app):
+        status = echo.submit(data).status()
+    assert [(len(status.result), len(status.payload))] == calls == [(len(data), len(data))]
+
+
+def test_hook_encrypts_like_its_task_and_outlasts_an_outage_of_the_codec():
+    class Cipher(WithNonce):
+        encrypts, is_down = True, False
+
+        def decode(self, data, content_type, hint):
+            if self.is_down:
+                raise KeyServiceError
+            return super().decode(data, content_type, hint)
+
+    app, codec = App(), Cipher(None)
+    sent = app.value("sent", str)
+
+    @app.task(codec=codec, delay=60)
+    def charge(card: str) -> None: ...
+
+    @app.on_finished(charge, queue="hooks")
+    def notify(task: Finished[None], card: str) -> str:
+        sent.set(card)
+        return card
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = charge.submit("secret")
+        codec.is_down = True
+        handle.cancel()
+        broker.run_until_idle()
+        codec.is_down = False
+        [hook] = broker.client.list(queue="hooks").tasks
+        assert app.handle(hook.id).result() == sent.get(hook.id) == "secret"
+        assert b"secret" not in broker.client.get(hook.id).result
+        assert b"secret" not in broker.client.task_values(hook.id).values["sent"].data
+
+
+@pytest.mark.parametrize("is_purged", [True, False], ids=["purged", "result-expired"])
+def test_rerun_of_a_hook_is_dead_if_its_task_is_no_longer_retained(is_purged):
+    shop = Shop()
+    with inline(shop.app) as broker:
+        handle = shop.checkout.options(result_ttl=1).submit("o-1")
+        broker.advance(10)
+        if is_purged:
+            broker.client.purge(handle.id)
+        [hook] = broker.client.list(queue="hooks").tasks
+        rerun = broker.client.wait(broker.client.run_again(hook.id).id)
+    assert (rerun.state, rerun.attempt, len(shop.calls)) == ("dead", 1, 1)
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
@@ -222,6 +308,7 @@ def without_task(order: str) -> None: ...
         (valid, {"order_key": "key"}, "order_key="),
         (valid, {"expires_in": 5}, "expires_in="),
         (valid, {"tags": lambda order: [order]}, "tags"),
+        (valid, {"name": "checkout"}, "name="),
         (valid, {"queue": ""}, "queue"),
         (valid, {"queue": None}, "queue"),
     ],
@@ -238,6 +325,8 @@ def test_task_has_one_hook_and_a_hook_has_none():
     shop = Shop()
     with pytest.raises(ConfigError, match="record"):
         shop.app.on_finished(shop.checkout, queue="hooks")(valid)
+    with pytest.raises(ConfigError, match="record"):
+        shop.app.promise("record", int)
     for watched in (valid, Shop().checkout):
         with pytest.raises(ConfigError, match="not a task"):
             shop.app.on_finished(watched, queue="hooks")

@@ -129,6 +129,15 @@ def test_set_validates_outside_a_worker(value):
         stage.set("x" * (limits.VALUE_BYTES_MAX - 1))
 
 
+def test_reading_with_another_type_names_the_value(shop):
+    @shop.app.task(name="order")
+    def order() -> None:
+        shop.stage.set("paying")
+
+    with pytest.raises(InvalidRequest, match="'stage'"):
+        shop.app.value("stage", int).get(shop.start(order), None)
+
+
 @pytest.mark.parametrize("where", ["plain", "step", "durable"])
 @pytest.mark.parametrize("first_run_count", [0, limits.TASK_VALUES_MAX])
 def test_seventeenth_value_fails_the_task(shop, where, first_run_count):
