@@ -87,6 +87,7 @@ FIELD_CASES: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"concurrency_key": "k", "concurrency": 5}, {"concurrency_key": ("k", 5)}),
     ({"rate_key": "k"}, {"rate_key": ("k", "")}),
     ({"rate_key": "k", "rate": "60/min"}, {"rate_key": ("k", "60/m")}),
+    ({"limits": [("user", "ana", 1), ("api", None, 3)]}, {"limits": (("api", None, 3), ("user", "ana", 1))}),
     ({"promise": True}, {"promise": True}),
     ({"kept_for": ID}, {"kept_for": ID}),
     *(({field.name: "k"}, {field.name: "k"}) for field in FIELDS if isinstance(field.form, Text)),

@@ -619,8 +619,8 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.RegisterWorker(2, SESSION, "w", ["echo", " limits"], ["default"], {}, [["api", "rate", "5/s"]]),
-        "0000003d 06 870250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617782646563686f67206c696d697473816764656661756c74a081"
-        "8363617069647261746563352f73",
+        "0000003e 06 880250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617782646563686f67206c696d697473816764656661756c74a081"
+        "8363617069647261746563352f73f6",
     ),
     (
         m.AcquireLimits(22, SESSION, ID, 14336, 2, [["api", None, 3]], 1000, True, "ask"),
