@@ -13,6 +13,7 @@ from tq.statemachine.access import key_commands
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
+from tq.statemachine.batches import carrier
 from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Advance, Timer
 from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
 from tq.statemachine.hooks import hook_submit
@@ -25,6 +26,7 @@ from tq.store import keys
 from tq.store.tables import Table
 
 _TIMED_OUT_ERROR: Final = stored_text.BrokerError("TimedOut", stored_text.TIMED_OUT())
+_LEASE_ENDING_KINDS: Final = (Timer.TIMEOUT, Timer.DEADLINE, Timer.GRACE)
 
 
 def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
@@ -62,6 +64,8 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             _ID_HANDLERS[kind](ctx, id)
         else:
             task = must_load(ctx, id)
+            if kind in _LEASE_ENDING_KINDS:
+                carrier.hand_over(ctx, task)
             # A timeout fails the attempt. ``draw`` (random bits) and the timer's position ``fired`` determine the
             # jitter of the retry's backoff.
             if kind == Timer.TIMEOUT:

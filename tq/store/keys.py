@@ -42,7 +42,7 @@ machine's loops cannot afford a call for each row.
 |            | "w", hash                                                       | uniqueness with a TTL, `tq/statemachine/tasks/unique_ttl.py` |
 |            | "f…"                                                            | fairness, `tq/statemachine/limits/fairness.py`    |
 |            | "l…", "o", limit, position                                           | keyed limits, `tq/statemachine/limits/key_limits.py` |
-|            | "lm", limit · "lo", session · "ll", lane u32 · "lp", id, number u32 · "lk", name, rank u8, limit | named limits, `tq/statemachine/limits/`: definition · declarations · lane · charge · empty |
+|            | "lm", limit · "lo", session · "ll", lane u32 · "lp", id, number u32 · "lb", fence u64 · "lk", name, rank u8, limit | named limits, `tq/statemachine/limits/`: definition · declarations · lane · charge · batch carrier · empty |
 |            | "b", time u64, id                                                | size u32, `tq/statemachine/tasks/retained_bytes.py` |
 |            | "k", queue u32                                                   | retired name, `tq/statemachine/tasks/tombstones.py` |
 | TOMBSTONES | id · 16 times 0xFF, tag u8, last id                              | CBOR · block of records, `tq/statemachine/tasks/tombstones.py` |
@@ -460,6 +460,11 @@ def charge(id: bytes, number: int) -> bytes:
     return charges(id) + U32.pack(number)
 
 
+def batch_carrier(first_fence: int) -> bytes:
+    """Return the key that names the item to which a running batch's charge has moved."""
+    return b"lb" + U64.pack(first_fence)
+
+
 def unpack_charge_number(key: bytes) -> int:
     """Return the number in a key from ``charge``."""
     return int.from_bytes(key[-U32.size :])
@@ -518,7 +523,7 @@ def limit_order(limit: bytes, position: bytes = b"") -> bytes:
 LIMIT_ORDER_PREFIX: Final = slice(-POSITION.size)
 
 
-KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"ll", b"lp", b"o")
+KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"ll", b"lp", b"lb", b"o")
 """The prefixes of the rows that unfinished tasks with limits occupy."""
 
 

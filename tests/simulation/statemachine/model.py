@@ -162,6 +162,7 @@ class Task:
     limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
     values: dict[str, StoredValue] = field(default_factory=dict)
     batch: tuple[int, int] | None = None  # The first fencing token and the size of its running batch
+    carries: tuple[bytes, int] | None = None  # The lease under which the worker settles the batch charge that it holds
     batch_max: int = 0  # The size limit after its batch was halved
     is_hook: bool = False
     watched: bytes | None = None  # The task that this hook still retains
@@ -693,7 +694,7 @@ class Model:
             task.history.append((task.fence, task.attempt, what))
         self.key_limits.stop(task)
         self.named_limits.stop(task, what)
-        task.session = task.timeout = task.grace = task.batch = None
+        task.session = task.timeout = task.grace = task.batch = task.carries = None
 
     # ---- sessions and claims -----------------------------------------------------------------------
 
@@ -1115,6 +1116,8 @@ class Model:
         return len(due) + (self.retention.enforce_size_limit(limit - len(due)) if kind is Timer.RETENTION else 0)
 
     def _fire_timer(self, kind: Timer, id: bytes) -> None:
+        if kind in (Timer.TIMEOUT, Timer.DEADLINE, Timer.GRACE):
+            self.batches.hand_over(self.tasks[id])
         if kind is Timer.TOMBSTONE:
             del self.tombstones[id]
             self.idempotency = {key: first for key, first in self.idempotency.items() if first != id}

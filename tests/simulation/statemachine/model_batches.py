@@ -8,6 +8,7 @@ from tests.simulation.statemachine.model_key_limits import keys_of
 from tests.simulation.statemachine.model_named_limits import lane_of, needs_of, waits_for_step
 from tq.errors import InvalidRequest, SessionLost
 from tq.model.enums import State
+from tq.model.named_limits import TASK_CHARGE
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
@@ -51,9 +52,22 @@ class Batches:
             costs = [other.cost for item in items for other in needs_of(item) if other.name == use.name]
             charged.append(use._replace(cost=sum(costs) if use.name in summed or set(costs) != {1} else 1))
             assert named_limits.billable(use[:2], charged[-1].cost) in (0, charged[-1].cost), "a cost is cut off"
+        first.carries = (first.spec.id, first_fence)
         for item in items:
             item.batch = (first_fence, len(items))
             named_limits.attach(item).needed_own = tuple(charged) if item is first else ()
+
+    def hand_over(self, task: Task) -> None:
+        """Move a batch's charge to another running item, because a timer is ending the lease of the one that has it."""
+        others = [other for other in self.model.tasks.values() if other.batch == task.batch and other is not task]
+        if task.carries is not None and others:
+            successor = max(others, key=lambda other: other.spec.id)
+            successor.carries = task.carries
+            if TASK_CHARGE in task.limits.charges:
+                successor.limits.charges[TASK_CHARGE] = task.limits.charges.pop(TASK_CHARGE)
+
+    def carrier(self, id: bytes, fence: int) -> Task | None:
+        return next((task for task in self.model.tasks.values() if task.carries == (id, fence)), None)
 
     def halve(self, task: Task) -> bool:
         """Release an item without blaming it, unless it ran alone or is being cancelled. Return whether it was."""

@@ -281,7 +281,8 @@ class NamedLimits:
         return tuple(sorted(merged)) if keyed + other_keyed <= KEYED_MAX and len(merged) - keyed <= SHARED_MAX else None
 
     def settle(self, item: Settlement) -> int:
-        task = self.model.running_task(item.id, item.fence)
+        carrier = self.model.batches.carrier(item.id, item.fence) if item.number == TASK_CHARGE else None
+        task = carrier or self.model.running_task(item.id, item.fence)
         if task is None:
             return 0
         delay = 0 if item.pause is None else self._pause_for(task, item.number, *item.pause)

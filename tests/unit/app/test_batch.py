@@ -443,6 +443,31 @@ def test_a_batch_holds_one_slot(app, broker, calls):
     assert (view.running, view.waiting) == (0, 0)
 
 
+@pytest.mark.parametrize("end", ["cancel", "deadline", "timeout"])
+def test_a_batch_keeps_its_slot_and_can_settle_after_its_first_items_have_ended(app, broker, calls, end):
+    slot, tokens = app.limit("slot", concurrency=1), app.limit("tokens", quota="1000/d")
+
+    @app.batch_task(size=3, limits=[slot, tokens.cost(10)])
+    async def embed(numbers: list[int]) -> None:
+        calls.append(numbers)
+        await trio.sleep(30)
+        tokens.used(300)
+
+    early, late = ({}, {}) if end == "cancel" else ({end: 5}, {end: 10})
+    ending = [embed.options(**early).submit(0), embed.submit(1), embed.options(**late).submit(2)][::2]
+    submit(embed, [3, 4, 5])
+    broker.run(app)
+    for handle in ending if end == "cancel" else ():
+        broker.advance(1)
+        handle.cancel()
+    broker.advance(20)
+    assert "running" not in states(ending)
+    assert calls == [[0, 1, 2]]
+    app.client.pause_limit("slot", 60)
+    broker.advance(20)
+    assert [(limit.running, limit.used) for limit in app.client.limits()] == [(0, 0), (0, 300)]
+
+
 def test_a_pause_keeps_the_items_together_and_uses_no_attempt(app, broker, calls):
     requests = app.limit("requests", rate="10/s")
 

@@ -16,6 +16,7 @@ from tq.model.enums import State
 from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.batches import carrier
 from tq.statemachine.commands import LimitsAcquire, LimitsSettle
 from tq.statemachine.durable import suspend, suspension_record
 from tq.statemachine.limits import charges, fair_lines, key_limits, task_limits
@@ -160,7 +161,8 @@ def _grant(ctx: ApplyContext, task: Task, number: int, request: Charge) -> None:
 
 def _settle(ctx: ApplyContext, item: Settlement) -> int:
     """Apply one settlement, and return how long its task or step must wait."""
-    task = _load_running(ctx, item.id, item.fence)
+    carrier_id = carrier.find(ctx, item.id, item.fence) if item.number == TASK_CHARGE else None
+    task = _load_running(ctx, item.id, item.fence) if carrier_id is None else load(ctx, carrier_id)
     if task is None:
         return 0
     delay_ms = 0 if item.pause is None else _pause(ctx, task, item.number, *item.pause)

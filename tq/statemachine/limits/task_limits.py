@@ -10,6 +10,7 @@ from tq.errors import InvalidRequest
 from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitUse
 from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.batches import carrier
 from tq.statemachine.commands import Timer
 from tq.statemachine.limits import charges, key_limits
 from tq.statemachine.limits.definitions import limit_id
@@ -117,6 +118,8 @@ def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event)
     """Free the slots of a task whose lease ends with ``event``."""
     charges.end_lease(ctx, task.id)
     named.request, named.step = (), ""
+    if named.batch_size:
+        carrier.on_lease_end(ctx, task.id, named.batch_fence)
     named.batch_size = named.batch_fence = 0
     if event is not Event.SNOOZE:
         named.snooze_ms = None
