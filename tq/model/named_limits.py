@@ -69,7 +69,7 @@ class Settlement(NamedTuple):
     Attributes:
         used: ``[name, units]`` for each estimate that an actual cost replaces.
         is_unused: Whether to refund the whole charge.
-        pause: ``[name, key, duration_ms]`` of a limit to pause. The charge is then refunded.
+        pause: ``[name, key, duration_ms]`` of a limit to pause. The limits that ``used`` lacks are then refunded.
     """
 
     id: bytes

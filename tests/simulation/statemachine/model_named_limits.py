@@ -290,7 +290,8 @@ class NamedLimits:
             is_refunded = item.is_unused or item.pause is not None
             if not is_refunded and task.limits.charges[item.number].time is not None:
                 task.limits.pause_count = 0
-            self._end(task, item.number, None if is_refunded else dict(item.used))
+            refunds = {use.name: 0 for use in task.limits.charges[item.number].uses if is_refunded}
+            self._end(task, item.number, None if item.is_unused else refunds | dict(item.used))
         return delay
 
     def _pause_for(self, task: Task, number: int, name: str, key: str | None, duration: int) -> int:

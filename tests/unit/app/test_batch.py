@@ -468,6 +468,21 @@ def test_a_batch_keeps_its_slot_and_can_settle_after_its_first_items_have_ended(
     assert [(limit.running, limit.used) for limit in app.client.limits()] == [(0, 0), (0, 300)]
 
 
+@pytest.mark.parametrize(("accepted", "expected"), [(0, [0, 0]), (1, [1, 20])])
+def test_a_returned_pause_refunds_only_a_batch_that_was_rejected_as_a_whole(app, broker, accepted, expected):
+    requests, tokens = app.limit("requests", quota="10/d"), app.limit("tokens", quota="1000/d")
+
+    @app.batch_task(size=2, limits=[requests, tokens.cost(10)])
+    def ask(numbers: list[int]) -> list[int | Exception]:
+        return [number if number < accepted else Snooze(30, pause=requests) for number in numbers]
+
+    broker.run(app)
+    submit(ask, range(2))
+    broker.advance(1)
+    assert [limit.used for limit in app.client.limits()] == expected
+    assert not app.client.limits("requests")[0].is_open
+
+
 def test_a_pause_keeps_the_items_together_and_uses_no_attempt(app, broker, calls):
     requests = app.limit("requests", rate="10/s")
 

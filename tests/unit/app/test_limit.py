@@ -142,6 +142,23 @@ def test_pause_stops_other_tasks_and_doubles_for_its_own(runtime):
     ]  # fmt: skip
 
 
+@pytest.mark.parametrize("units", [10, 300])
+def test_pause_refunds_estimates_but_not_reported_use(units):
+    app = App()
+    requests, tokens = app.limit("requests", quota="10/d"), app.limit("tokens", quota="1000/d")
+
+    def body(_text):
+        tokens.used(units)
+        raise Snooze(30, pause=requests)
+
+    job = declare(app, "def", body, limits=[requests, tokens.cost(10)])
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit()
+        broker.advance(1)
+        assert [limit.used for limit in app.client.limits()] == [0, units]
+
+
 def test_pause_of_a_keyed_limit_stops_only_that_key():
     app, done = App(), []
     requests = app.limit("requests", rate="100/s")

@@ -179,8 +179,8 @@ class NamedLimitChecker:
         if item.pause is not None and delay_ms:  # A stale lease gets no delay, and pauses nothing.
             name, key, duration_ms = item.pause
             self._pause((name, key), duration_ms)
-        is_refunded = item.is_unused or item.pause is not None
-        self._end((item.id, item.fence, item.number), None if is_refunded else dict(item.used))
+        refunds = {} if item.pause is None else dict.fromkeys(self._values, 0)
+        self._end((item.id, item.fence, item.number), None if item.is_unused else refunds | dict(item.used))
 
     def _end(self, id: ChargeId, used: Mapping[str, int] | None) -> None:
         """End a charge if it exists. ``used`` has the actual costs, and None refunds everything."""

@@ -170,7 +170,8 @@ def _settle(ctx: ApplyContext, item: Settlement) -> int:
     if charge is None:
         return delay_ms
     is_refunded = item.is_unused or item.pause is not None
-    charges.end(ctx, task.id, item.number, charge, None if is_refunded else dict(item.used))
+    refunds = {use.name: 0 for use in charge.uses} if is_refunded else {}
+    charges.end(ctx, task.id, item.number, charge, None if item.is_unused else refunds | dict(item.used))
     if task.named is not None and task.named.pauses and not is_refunded and charge.charged_ms is not None:
         task.named.pauses = 0
         save(ctx, task)

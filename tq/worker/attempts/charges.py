@@ -122,6 +122,12 @@ class AttemptCharges:
         """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker."""
         self._pause = self.find_pause(error)
 
+    def keep_estimates_if_paused(self) -> None:
+        """Prevent the noted pause from refunding the task's charge."""
+        if self._pause is not None:
+            charge = self.task_charge
+            charge.used = {use.name: use.cost for use in charge.uses} | charge.used
+
     def take_prepaid(self, uses: Uses) -> Charge | None:
         """Return the charge that was made in advance, if it is for these limits and no other step has taken it."""
         paid = self._unused_prepaid.pop(limit_set(uses), None)
@@ -140,8 +146,12 @@ class AttemptCharges:
         self._send_settlement(Settle(charge.number, {}, is_unused=True, pause=None))
 
     def settle(self, charge: Charge, pause: Pause | None) -> Handoff[LimitResponse]:
-        """End a charge whose step or task has run, without waiting for the broker."""
-        return self._send_settlement(Settle(charge.number, charge.corrections, is_unused=False, pause=pause))
+        """End a charge whose step or task has run, without waiting for the broker.
+
+        A pause refunds the estimates, but not the units that ``Limit.used`` has reported for earlier calls.
+        """
+        used = charge.corrections if pause is None else dict(charge.used)
+        return self._send_settlement(Settle(charge.number, used, is_unused=False, pause=pause))
 
     def _send_settlement(self, request: Settle) -> Handoff[LimitResponse]:
         settlement = self._send(request)

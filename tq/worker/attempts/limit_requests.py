@@ -37,8 +37,8 @@ class Pause(NamedTuple):
 class Settle(NamedTuple):
     """A request to end a charge, or to withdraw the request for it.
 
-    ``used`` has the actual units by limit name, where they differ from the estimate. ``is_unused`` and ``pause`` refund
-    the whole charge.
+    ``used`` has the actual units by limit name, and the other estimates stand. ``pause`` refunds those estimates
+    instead, and ``is_unused`` refunds the whole charge.
     """
 
     charge_number: int
