@@ -973,6 +973,8 @@ class Model:
         """Release a task without counting the attempt."""
         if keeps_position and not task.cancelling:
             self.named_limits.refund(task)
+        else:
+            self.named_limits.interrupt(task)
         self.end_lease(task, what)
         task.attempt -= 1
         if not task.cancelling:
@@ -1010,6 +1012,7 @@ class Model:
         if self.batches.halve(task):
             return
         self.undos.hold(task)
+        self.named_limits.interrupt(task)
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1

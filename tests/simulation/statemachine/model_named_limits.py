@@ -244,7 +244,12 @@ class NamedLimits:
                 self._end(task, number, {})
             state.request = ()
             state.own_delay = state.own_delay if what == "snoozed" else None
-            state.is_resumed = state.is_resumed if what == "released" else what in (None, "paused")
+            state.is_resumed = state.is_resumed if what in ("released", "crashed") else what in (None, "paused")
+
+    def interrupt(self, task: Task) -> None:
+        """Let a task with a step history resume after it has lost its worker."""
+        if task.limits is not None and task.limits.own and task.step_log:
+            task.limits.is_resumed = True
 
     def finish(self, task: Task) -> None:
         if task.limits is not None:

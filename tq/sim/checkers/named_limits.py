@@ -36,6 +36,7 @@ from tq.protocol.grants import decode_grants
 from tq.sim.checkers.tasks import Violation
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.durable import step_log
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.results import ApplyResult
 from tq.store.txn import ReadTxn
@@ -74,11 +75,11 @@ class NamedLimitChecker:
         self._ending: set[tuple[bytes, int]] = set()  # The leases that end somewhere in the current entry
 
     def check_entry(
-        self, commands: Sequence[c.Command | TqError], applied: ApplyResult, machine: StateMachine, _txn: ReadTxn
+        self, commands: Sequence[c.Command | TqError], applied: ApplyResult, machine: StateMachine, txn: ReadTxn
     ) -> Iterator[Violation]:
         """Check the starts in an entry, and then compare the number of slots in use."""
         self._now_ms, self._ending = applied.time_ms, set(applied.released)
-        self._find_resumptions(applied)
+        self._find_resumptions(applied, _unstarted_fences(commands), txn)
         for command, response in zip(commands, applied.responses, strict=True):
             if not isinstance(response, TqError):
                 yield from self._follow(command, response)
@@ -94,11 +95,14 @@ class NamedLimitChecker:
         for id, fence, number in sorted(set(granted) - self._charged):
             yield Violation("charged", id.hex(), f"request {number} of fence {fence} was granted without a charge")
 
-    def _find_resumptions(self, applied: ApplyResult) -> None:
+    def _find_resumptions(self, applied: ApplyResult, unstarted_fences: set[int], txn: ReadTxn) -> None:
         for kind, id, _queue, _type, fence, _extra in applied.events:
             if kind == EventKind.WAITING:
                 self._suspended_ids.add(id)
-            elif kind in (EventKind.FAILED, EventKind.TIMED_OUT, EventKind.CRASHED, EventKind.SNOOZED):
+            elif kind == EventKind.CRASHED or (kind == EventKind.RELEASED and fence not in unstarted_fences):
+                if step_log.read_header_of(txn, id).record_count:
+                    self._suspended_ids.add(id)
+            elif kind in (EventKind.FAILED, EventKind.TIMED_OUT, EventKind.SNOOZED):
                 self._suspended_ids.discard(id)
             elif kind == EventKind.STARTED and id in self._suspended_ids:
                 self._resumed_fences.add(fence)
@@ -197,7 +201,7 @@ class NamedLimitChecker:
                 self._book((name, key), difference)
 
     def _report(self, id: bytes, fence: int, outcome: int, body: Any) -> None:
-        is_unstarted = outcome == Outcome.UNSTARTED or (outcome == Outcome.LIMITED and body[0])
+        is_unstarted = _is_unstarted(outcome, body)
         for charge_id in [charge_id for charge_id in self._charges if charge_id[:2] == (id, fence)]:
             self._end(charge_id, None if is_unstarted else {})
 
@@ -215,3 +219,12 @@ class NamedLimitChecker:
             self._pause(key, command.duration_ms)
         else:
             self._paused_until_ms[key], self._bookings[key] = 0, []
+
+
+def _is_unstarted(outcome: int, body: Any) -> bool:
+    return outcome == Outcome.UNSTARTED or (outcome == Outcome.LIMITED and bool(body[0]))
+
+
+def _unstarted_fences(commands: Sequence[c.Command | TqError]) -> set[int]:
+    items: list[list[Any]] = [item for command in commands if isinstance(command, c.Report) for item in command.items]
+    return {fence for _id, fence, outcome, body in items if _is_unstarted(outcome, body)}

@@ -34,7 +34,7 @@ from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
 from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
-from tq.statemachine.limits import charges, key_limits, queue_limits, step_requests
+from tq.statemachine.limits import charges, key_limits, queue_limits, step_requests, task_limits
 from tq.statemachine.tasks import retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import queue_child_cancellations
@@ -424,7 +424,9 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
             key_limits.refund_rate(ctx, task)
         # A task that the worker never started returns to its previous place in the queue.
         is_unstarted = outcome in (Outcome.UNSTARTED, Outcome.LIMITED)
-        if is_unstarted and task.named is not None:  # A task that has started may have used its named limits.
+        if not is_unstarted:  # A task that has started may have used its named limits.
+            task_limits.on_interrupted(ctx, task)
+        elif task.named is not None:
             charges.end_lease(ctx, task.id, is_refunded=True)
         to_pending(ctx, task, Event.RELEASE, keeps_position=is_unstarted)
 

@@ -29,7 +29,7 @@ from tq.statemachine.commands import (
 )
 from tq.statemachine.durable import undo
 from tq.statemachine.hooks import declarations as hook_declarations
-from tq.statemachine.limits import limit_changes
+from tq.statemachine.limits import limit_changes, task_limits
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, load, must_load, to_final, to_pending
@@ -135,6 +135,7 @@ def record_crash(ctx: ApplyContext, task: Task) -> None:
         # POISON means that the task itself probably causes the crashes.
         to_final(ctx, task, Event.CRASH, State.DEAD, Reason.POISON)
     else:
+        task_limits.on_interrupted(ctx, task)
         to_pending(ctx, task, Event.CRASH)
 
 

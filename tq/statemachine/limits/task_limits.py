@@ -12,6 +12,7 @@ from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import Timer
+from tq.statemachine.durable import step_log
 from tq.statemachine.limits import charges, key_limits
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.fair_line_rows import advance_lines
@@ -123,8 +124,14 @@ def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event)
     named.batch_size = named.batch_fence = 0
     if event is not Event.SNOOZE:
         named.snooze_ms = None
-    if event is not Event.RELEASE:
+    if event not in (Event.RELEASE, Event.CRASH):
         named.is_resumed = event in (Event.WAIT, Event.FOLLOW)
+
+
+def on_interrupted(ctx: ApplyContext, task: Task) -> None:
+    """Note that a started run has lost its worker. With a step history, the next run resumes the paid attempt."""
+    if task.named is not None and task.named.own and step_log.count_records(ctx.txn, task):
+        task.named.is_resumed = True
 
 
 def on_task_end(named: NamedLimits) -> None:

@@ -248,6 +248,28 @@ def test_slots_are_neither_exceeded_nor_lost_when_workers_and_the_leader_die():
     assert max(peaks) == max(peaks[-4:]) == 2
 
 
+@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.parametrize(("stored_steps", "charged"), [(0, 2), (1, 1)])
+def test_task_that_resumes_on_another_worker_pays_its_quota_once(end, stored_steps, charged):
+    app = App()
+    call = as_step("trio", lambda _: None)
+
+    async def body():
+        for number in range(stored_steps):
+            await call(number)
+        await step(name="long")(anyio.sleep_forever)()
+
+    job = as_task(app, "trio", body, limits=[app.limit("daily", quota="5/d")])
+    with memory_broker() as broker:
+        worker = broker.run(app)
+        job.submit()
+        broker.advance(1)
+        getattr(worker, end)()
+        successor = broker.run(app)
+        broker.advance(60)
+        assert (len(successor.running), app.client.limits("daily")[0].used) == (1, charged)
+
+
 def test_deploy_that_drops_the_limits_refunds_the_prepaid_charge():
     done = []
 
