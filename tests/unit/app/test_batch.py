@@ -428,6 +428,27 @@ def test_a_batch_never_costs_more_than_one_period(app, broker, calls):
     assert calls == [[0, 1], [2, 3]]
 
 
+def test_a_batch_does_not_exceed_the_rest_of_a_quota(app, broker, calls):
+    double = declare_double(app, calls, limits=[app.limit("daily", quota="6/d").cost(1)])
+    broker.run(app)
+    submit(double, range(12))
+    broker.advance(60)
+    assert calls == [[0, 1, 2, 3], [4, 5]]
+
+
+def test_the_items_of_a_failed_batch_are_retried_together(app, broker, calls):
+    @app.batch_task(size=8, wait=0.1, retry=Retry(backoff_base=60))
+    def ask(numbers: list[int]) -> None:
+        calls.append(len(numbers))
+        if len(calls) < 3:
+            raise ConnectionError
+
+    broker.run(app)
+    submit(ask, range(8))
+    broker.run_until_done()
+    assert calls == [8, 8, 8]
+
+
 def test_a_batch_holds_one_slot(app, broker, calls):
     @app.batch_task(size=3, limits=[app.limit("slots", concurrency=2)])
     async def slow(numbers: list[int]) -> None:

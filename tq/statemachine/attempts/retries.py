@@ -47,7 +47,7 @@ def fail(
         outcome: The outcome that the worker reported, or None if the broker ended the attempt.
         error: The broker's own error, or the type, message and traceback that the worker reported.
         random_bits: Randomness for the jitter. It is part of the command, so every node computes the same delay.
-        item_index: The attempt's index in its command, which gives each attempt in a batch a different jitter.
+        item_index: The attempt's index in its command, which gives each attempt of one report a different jitter.
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
         facts: The ``FailureFacts`` that the worker reported.
@@ -73,6 +73,9 @@ def fail(
     else:
         if retry_after_ms is None:
             retry = _retry_policy(ctx, task)
+            if task.named is not None and task.named.batch_size:
+                # Different jitters would scatter the items over many small batches, each with its own call.
+                random_bits, item_index = task.named.batch_fence, 0
             retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, random_bits, item_index)
         to_scheduled(ctx, task, Event.FAIL, ctx.time_ms + retry_after_ms)
 

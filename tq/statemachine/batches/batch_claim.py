@@ -10,12 +10,13 @@ from collections.abc import Iterable
 
 from tq import limits
 from tq.model.batches import BatchRule
-from tq.model.named_limits import LimitUse
+from tq.model.named_limits import LimitKind, LimitUse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.batches.gather import Batch, BatchLanes, gather
 from tq.statemachine.limits import charges, key_limits, task_limits
+from tq.statemachine.limits.named_limit import UNLIMITED, NamedLimit
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import must_load
 from tq.store import keys
@@ -105,12 +106,20 @@ def _summed_limits(items: list[Task], rule: BatchRule) -> set[str]:
 
 
 def _count_affordable(ctx: ApplyContext, items: list[Task], rule: BatchRule) -> int:
-    """Count the leading items whose costs add up to at most one period's units, which is the most that is charged."""
+    """Count the leading items whose costs fit into one batch at each limit. The first always fits."""
     totals = dict.fromkeys(_summed_limits(items, rule), 0)
     for count, item in enumerate(items):
         for name, key, cost in _uses(item):
             if name in totals:
                 totals[name] += cost
-                if count and 0 < charges.load(ctx, name, key).billable(totals[name]) < totals[name]:
+                if count and totals[name] > _units_max(charges.load(ctx, name, key), ctx.time_ms):
                     return count
     return len(items)
+
+
+def _units_max(limit: NamedLimit, now_ms: int) -> int:
+    """Return the most that a batch may cost: one period of a rate, which caps a charge, or the rest of a quota."""
+    value = limit.value
+    if value is None or value.kind is LimitKind.CONCURRENCY:
+        return UNLIMITED
+    return value.units - (limit.used(now_ms) if value.kind is LimitKind.QUOTA else 0)
