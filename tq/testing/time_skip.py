@@ -14,6 +14,7 @@ import attrs
 from tq import limits
 from tq.client.effects import Operation, Pause, T
 from tq.client.ids import TaskId, to_bytes
+from tq.client.validation import to_ms
 from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.statemachine.attempts import values
@@ -71,7 +72,7 @@ def _wait(
     progress.
     """
     started_ms = runtime.now_ms
-    end_ms = None if timeout is None else started_ms + round(timeout * 1000)
+    end_ms = None if timeout is None else started_ms + to_ms("timeout", timeout)
     was_quiescent = False
     polls = 0
     try:

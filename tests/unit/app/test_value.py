@@ -113,6 +113,8 @@ def test_unset_value(shop):
             shop.stage.get(handle, timeout)
     with pytest.raises(WaitTimeout):  # The simulation has no worker, so the wait would never end.
         list(shop.stage.watch(handle))
+    with pytest.raises(InvalidRequest, match="timeout"):
+        shop.stage.get(handle, "1s")
     handle.cancel()
     with pytest.raises(InvalidState):
         shop.stage.get(handle, None)
