@@ -509,7 +509,7 @@ class App(CopiedByReference):
         hook, limits = Hook(task, definition, states, options), None
         if options.get("limits") is not None:
             limits = CallLimits(f"hook {definition.name}", options["limits"], definition.parameters)
-            limits.check_functions()
+            hook.check_limits(limits)
         self._register(definition, HookInvoker(hook, self, self.stream_publisher, limits).handler, options)
         self._hooks[task.name] = hook
 

@@ -110,6 +110,19 @@ class Hook:
         """Return the hook in the form that a worker sends to the broker, for the watched task's declared queue."""
         return HookDeclaration(self.watched.name, [self.watched.queue], self.states, self._template)
 
+    def check_limits(self, limits: CallLimits) -> None:
+        """Raise an error if a function for a limit's cost or key does not match the hook's parameters."""
+        own, watched = self.definition.parameters, self.watched.definition.parameters
+        for limit in limits.limits:
+            for function in filter(callable, (limit.cost_option, limit.key_option)):
+                # Such a function would be called by position, and would receive the `Finished` instead.
+                if watched.passes_by_name(function) and not own.passes_by_name(function):
+                    raise ConfigError(
+                        f"hook {self.definition.name}: limit {limit.name} uses an argument of {self.watched.name} "
+                        "that the hook does not receive. Add a parameter with that name to the hook."
+                    )
+        limits.check_functions()
+
     def fetch_arguments(self, payload: bytes) -> Effects[Arguments | None]:
         """Read the watched task, and return the function's arguments. Return None if it must not be called."""
         try:
