@@ -74,6 +74,7 @@ def test_named_limit_is_set_used_paused_and_deleted(web: WebServer, queue: str) 
     (key,) = web.request("GET", path).json["keys"]
     assert (key["key"], key["waiting"], key["is_open"]) == ("acme", 2, False)
     assert web.request("GET", f"{path}?key=other").json["keys"][0]["is_open"]
+    assert key["remaining"] == 1_900_000
     assert web.request("GET", f"/scale?queue={queue}").json["blocked"] == 2
     assert web.request("POST", f"{path}/resume", {"key": "acme"}).json["limit"]["keys"][0]["resumes_at"] is None
     assert queue in [limit["name"] for limit in web.request("GET", "/limits").json["items"]]

@@ -75,6 +75,11 @@ def set_(
     with connect(context, common) as client:
         limit = client.set_limit(name, key=key, rate=rate, concurrency=concurrency, quota=quota)
     _print_limit(context, common, name, limit)
+    if limit is not None and key is None and limit.declared is None and not limit.waiting and not limit.running:
+        print_message(
+            f"no worker has declared limit {name!r}, and no task is using it. If the name is misspelled, delete the "
+            f"limit with `tq limits unset {name}`"
+        )
 
 
 @reports_errors

@@ -12,7 +12,7 @@ from tq.client.operations.base import BaseOperations
 from tq.client.validation import check_text, to_bounded_milli
 from tq.errors import InvalidRequest
 from tq.limits import LIMIT_PAUSE_MS_MAX
-from tq.model.named_limits import LimitState, LimitView, check_limit_key, check_limit_name, parse_value
+from tq.model.named_limits import LimitKind, LimitState, LimitView, check_limit_key, check_limit_name, parse_value
 from tq.protocol import messages as m
 
 
@@ -24,6 +24,7 @@ class LimitKeyInfo:
     value: str | None
     source: str | None
     used: int
+    remaining: int | None
     running: int
     waiting: int
     resumes_at: float | None
@@ -44,6 +45,8 @@ class LimitInfo:
         workers: The number of workers that declare the limit.
         used: The slots in use, the units of a quota's current period, or the units that a rate has yet to pay off.
             Uses with a key count toward their key instead.
+        remaining: The units left in a quota's current period, or None if the limit is not a quota. Waiting tasks
+            have not been charged yet.
         running: The number of running tasks and steps that use the limit, with any key.
         waiting: The number of pending tasks and waiting steps that need the limit, with any key.
         oldest_wait: An estimate of the longest wait among the pending tasks, in seconds.
@@ -60,6 +63,7 @@ class LimitInfo:
     declared: str | None
     workers: int
     used: int
+    remaining: int | None
     running: int
     waiting: int
     oldest_wait: float | None
@@ -213,16 +217,20 @@ def _decode(view: LimitView) -> LimitInfo:
         declared=view["declared"],
         workers=view["workers"],
         oldest_wait=to_seconds(view["oldest_wait_ms"]),
-        keys=tuple([LimitKeyInfo(key=key["key"], **_decode_state(key)) for key in view["keys"]]),
-        **_decode_state(view),
+        keys=tuple([LimitKeyInfo(key=key["key"], **_decode_state(key, view["kind"])) for key in view["keys"]]),
+        **_decode_state(view, view["kind"]),
     )
 
 
-def _decode_state(state: LimitState) -> dict[str, Any]:
+def _decode_state(state: LimitState, kind: str | None) -> dict[str, Any]:
+    remaining = None
+    if kind == LimitKind.QUOTA and state["value"] is not None:
+        remaining = max(0, parse_value(kind, state["value"]).units - state["used"])
     return {
         "value": state["value"],
         "source": state["source"],
         "used": state["used"],
+        "remaining": remaining,
         "running": state["running"],
         "waiting": state["waiting"],
         "resumes_at": to_seconds(state["paused_until_ms"]),

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tests.unit.cli.fake import FakeClient, run
+from tq import App
 from tq.testing import memory_broker
 
 METHODS = ("limits", "set_limit", "unset_limit", "pause_limit", "resume_limit")
@@ -55,3 +56,34 @@ def test_undeclared_name_is_listed_with_its_waiting_tasks(broker):
     broker.client.submit("echo", limits=[("typo", "acme", 1)])
     (limit,) = broker.client.limits("typo")
     assert (limit.kind, limit.waiting, [key.key for key in limit.keys]) == (None, 1, ["acme"])
+
+
+def test_setting_a_name_that_nothing_uses_warns(broker):
+    app = App()
+    app.task(name="call", limits=[app.limit("api", rate="5/s")])(lambda: None)
+    broker.run(app)
+    broker.run_until_idle()
+    broker.client.submit("echo", limits=[("undeclared", None, 1)])
+    assert [tq(broker, "set", name, "--rate", "9/s").stderr for name in ("api", "undeclared")] == ["", ""]
+    assert "tq limits unset typo" in tq(broker, "set", "typo", "--rate", "9/s").stderr
+
+
+def test_quota_reports_its_remaining_units(broker):
+    app = App()
+    daily = app.limit("daily", quota="10/d")
+    app.limit("api", rate="5/s")
+    call = app.task(name="call", limits=[daily.per("acme").cost(7)])(lambda: None)
+    broker.run(app)
+
+    def remaining(key):
+        broker.run_until_idle()
+        return shown(broker, "show", "daily", "--key", key)["keys"][0]["remaining"]
+
+    call.submit()
+    assert (remaining("acme"), remaining("globex"), shown(broker, "show", "api")["remaining"]) == (3, 10, None)
+    call.submit()
+    assert remaining("acme") == 0  # The key is in debt.
+    broker.client.set_limit("daily", key="acme", quota="20/d")
+    assert remaining("acme") == 6
+    broker.advance(24 * 3600)
+    assert remaining("acme") == 20
