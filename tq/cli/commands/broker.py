@@ -59,6 +59,9 @@ def run(
 
     A broker stores tasks and assigns them to workers. Each node of a cluster runs one broker.
 
+    The broker also serves metrics and the web UI. To change their addresses, set node.metrics_listen and http.listen in
+    the configuration file, or the environment variables TQ_NODE__METRICS_LISTEN and TQ_HTTP__LISTEN.
+
     Example: tq broker --config n1.toml
     """
     portability.require_unix("`tq broker`")
