@@ -22,6 +22,10 @@ class TooManyRequests(Exception):
         self.retry_after = retry_after
 
 
+class BadRequest(Exception):
+    """An HTTP 400 response. It does not identify the text that caused it."""
+
+
 @dataclass(frozen=True)
 class Reply:
     text: str
@@ -56,6 +60,8 @@ class Provider:
     def embed(self, texts: list[str]) -> Embeddings:
         if len(texts) > BATCH_MAX:
             raise ValueError(f"a request can have at most {BATCH_MAX} texts")
+        if any("\0" in text for text in texts):
+            raise BadRequest("a text contains a null character")
         total_tokens = sum(len(text) // 3 + 1 for text in texts)
         self._admit(total_tokens)
         self.batch_sizes.append(len(texts))

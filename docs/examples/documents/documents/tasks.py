@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from documents.provider import Provider, TooManyRequests
-from tq import App, Fatal, Priority, Snooze, TaskHandle, group, step
+from documents.provider import BadRequest, Provider, TooManyRequests
+from tq import App, Fatal, Priority, RemoteError, Snooze, TaskHandle, group, step
 
 app = App()
 llm = Provider()  # allows 600 requests and 200,000 tokens per minute
@@ -31,6 +31,8 @@ def embed(texts: list[str]) -> list[list[float] | Exception]:
         reply = llm.embed(texts)
     except TooManyRequests as error:
         raise Snooze(error.retry_after, pause=requests) from error
+    except BadRequest as error:
+        raise Fatal(str(error)) from error
     tokens.used(reply.total_tokens)
     return [Fatal("the provider rejected this text") if vector is None else vector for vector in reply.vectors]
 
@@ -38,22 +40,34 @@ def embed(texts: list[str]) -> list[list[float] | Exception]:
 @dataclass
 class Indexed:
     summary: str
-    vectors: list[list[float]]
+    vectors: list[list[float] | None]  # None stands for a chunk that failed.
 
 
-@app.durable_task(limits=[daily.per(lambda tenant: tenant)], fair_key=lambda tenant: tenant)
-def index(tenant: str, text: str, priority: int) -> Indexed:
+@app.durable_task(
+    limits=[daily.per(lambda tenant, is_paid: None if is_paid else tenant)],
+    fair_key=lambda tenant: tenant,
+)
+def index(tenant: str, text: str, is_paid: bool) -> Indexed:
     summary = summarize(text)
-    embed_chunk = embed.options(priority=priority, fair_key=tenant)  # child tasks inherit no options
-    vectors = group(embed_chunk.task(chunk) for chunk in text.split("\n\n")).result()
-    return Indexed(summary, vectors)
+    embed_chunk = embed.options(priority=priority_of(is_paid), fair_key=tenant)  # child tasks inherit no options
+    results = group((embed_chunk.task(chunk) for chunk in text.split("\n\n")), failed="keep").result()
+    return Indexed(summary, [None if isinstance(result, RemoteError) else result for result in results])
+
+
+def priority_of(is_paid: bool) -> int:
+    return Priority.HIGH if is_paid else Priority.LOW
+
+
+class QuotaExceeded(Exception):
+    """The tenant has no documents left today."""
+
+
+def documents_left(tenant: str) -> int:
+    usage = app.client.limits(daily.name, key=tenant)[0].keys[0]
+    return max(0, (usage.remaining or 0) - usage.waiting)
 
 
 def submit(tenant: str, text: str, *, is_paid: bool) -> TaskHandle[Indexed]:
-    priority = Priority.HIGH if is_paid else Priority.LOW
-    return index.options(priority=priority).submit(tenant, text, priority)
-
-
-def has_quota(tenant: str) -> bool:
-    (limit,) = app.client.limits(daily.name, key=tenant)
-    return limit.keys[0].is_open
+    if not is_paid and documents_left(tenant) == 0:
+        raise QuotaExceeded(tenant)
+    return index.options(priority=priority_of(is_paid)).submit(tenant, text, is_paid)

@@ -7,11 +7,9 @@ from collections.abc import Iterator
 import pytest
 from documents import tasks
 from documents.provider import Provider
-from documents.tasks import submit
+from documents.tasks import QuotaExceeded, documents_left, submit
 
 from tq.testing import MemoryBroker, memory_broker
-
-LONG = "word " * 6_000  # 10,000 tokens, which the app estimates as 7,500
 
 
 @pytest.fixture
@@ -21,6 +19,14 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryBroker]:
         broker.run(tasks.app)
         broker.run_until_idle()  # The worker starts and declares the limits.
         yield broker
+
+
+def test_bad_chunk_fails_alone(broker: MemoryBroker) -> None:
+    handle = submit("acme", "Hello\n\n\0\n\nBye", is_paid=True)
+    assert handle.result().vectors == [[5.0], None, [3.0]]
+
+
+LONG = "word " * 6_000  # 10,000 tokens, which the app estimates as 7,500
 
 
 def test_backlog_follows_the_rate_although_estimates_are_low(broker: MemoryBroker) -> None:
@@ -52,6 +58,14 @@ def test_documents_share_batches_and_a_bad_chunk_fails_alone(broker: MemoryBroke
     assert bad.status().state == "dead"
 
 
+def test_document_finishes_if_its_batch_keeps_failing(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(texts: list[str]) -> None:
+        raise ConnectionError
+
+    monkeypatch.setattr(tasks.llm, "embed", fail)
+    assert submit("acme", "Hello\n\nBye", is_paid=True).result().vectors == [None, None]
+
+
 def test_paid_document_overtakes_free_ones_and_free_tenants_take_turns(broker: MemoryBroker) -> None:
     for _ in range(6):
         submit("hobby", f"hobby {LONG}", is_paid=False)
@@ -64,11 +78,25 @@ def test_paid_document_overtakes_free_ones_and_free_tenants_take_turns(broker: M
     assert "student" in order[2:5]
 
 
-def test_quota_delays_only_its_tenant_until_the_next_day(broker: MemoryBroker) -> None:
-    broker.client.set_limit("tenant.daily", key="hobby", quota="2/d")
-    handles = [submit(tenant, "Hello", is_paid=False) for tenant in ("hobby", "hobby", "hobby", "student")]
+def test_quota_rejects_only_its_free_tenant_until_the_next_day(broker: MemoryBroker) -> None:
+    broker.client.set_limit("tenant.daily", quota="2/d")
+    submit("hobby", "Hello", is_paid=False)
+    for _ in range(12):  # The document counts once while it is pending, running, suspended, resumed and finished.
+        assert documents_left("hobby") == 1
+        broker.advance(0.25)
+    submit("hobby", "Hello", is_paid=False)
+    with pytest.raises(QuotaExceeded):
+        submit("hobby", "Hello", is_paid=False)
+    paid = [submit("acme", "Hello", is_paid=True) for _ in range(3)]
     broker.advance(23 * 3600)
-    assert [handle.status().state for handle in handles] == ["completed", "completed", "pending", "completed"]
-    assert (tasks.has_quota("hobby"), tasks.has_quota("student")) == (False, True)
-    broker.advance(3700)
-    assert handles[2].status().state == "completed"
+    assert [handle.status().state for handle in paid] == ["completed"] * 3
+    assert (documents_left("hobby"), documents_left("student")) == (0, 2)
+    broker.advance(3600)
+    assert documents_left("hobby") == 2
+
+
+def test_document_that_waits_for_the_provider_counts_once(broker: MemoryBroker) -> None:
+    broker.client.pause_limit("llm.requests", 60)
+    submit("hobby", "Hello", is_paid=False)
+    broker.advance(30)
+    assert documents_left("hobby") == 99
