@@ -332,6 +332,7 @@ def test_documentation_lists_exactly_the_metrics(rig: Rig) -> None:
     rig.broker.status.listener_status = lambda: {"certificate_ends_s": {"cert_file": 7}}
     # This gives the labelled metrics a sample.
     rig.do(c.QueueSet(b"operation-------", "default", "ana", [["max_length", 7]]))
+    rig.do(c.LimitChange("api", "set", None, "rate", "9/s", 0))
     rig.submit(1)
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
     real = []

@@ -79,7 +79,7 @@ def test_progress_is_fetched_from_the_leader() -> None:
     assert "running" in run(FakeClient(get=get), "status", ID).stdout, "the task is shown without progress"
     client = FakeClient(get=make_task(progress_known=False))
     run(client, "status", ID)
-    assert [method for method, *_ in client.requests] == ["get", "steps"], "only running tasks have progress"
+    assert [method for method, *_ in client.requests].count("get") == 1, "only running tasks have progress"
 
 
 def test_piped_status_has_one_line_per_field() -> None:

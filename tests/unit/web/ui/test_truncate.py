@@ -51,6 +51,7 @@ def page(
         task=task,
         explanation="",
         suggestions=[],
+        stored_values={},
         payload_text=to_editable_text(task.payload or b"", task.content_type),
         section="/tasks",
         current_path="/tasks",
