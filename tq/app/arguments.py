@@ -111,7 +111,7 @@ class Parameters:
         arguments. The task's defaults fill in omitted ones. Otherwise, the key function receives ``args`` and
         ``kwargs`` unchanged. The parameter ``omitted`` has no value yet, so check ``needs_argument`` first.
         """
-        names = _keyword_parameters(function)
+        names = keyword_parameters(function)
         if names is None or not self.keyword.issuperset(names):
             return function(*args, **kwargs)
         passed = self.bind(args, kwargs) if omitted is None else self.bind_except(args, kwargs, omitted)
@@ -120,11 +120,11 @@ class Parameters:
 
     def needs_argument(self, function: Callable[..., Any], name: str) -> bool:
         """Return whether ``call_with_arguments`` passes the argument ``name`` to a key function."""
-        return not self.passes_by_name(function) or name in (_keyword_parameters(function) or ())
+        return not self.passes_by_name(function) or name in (keyword_parameters(function) or ())
 
     def passes_by_name(self, function: Callable[..., Any]) -> bool:
         """Return whether ``call_with_arguments`` passes a key function only the arguments that it names."""
-        names = _keyword_parameters(function)
+        names = keyword_parameters(function)
         return names is not None and self.keyword.issuperset(names)
 
     def prefer_positional(self, args: Iterable[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -254,7 +254,7 @@ def _option_hint(name: str) -> str:
     return ""
 
 
-def _keyword_parameters(function: Any) -> tuple[str, ...] | None:
+def keyword_parameters(function: Any) -> tuple[str, ...] | None:
     """Return a function's parameter names if every one of them can be passed by keyword.
 
     Return None if it has positional-only parameters, ``*args`` or ``**kwargs``, or is not a plain function.

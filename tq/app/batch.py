@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import Any, Final, Generic, Protocol, TypeVar, Union, get_args, get_origin, overload
 
 from tq import limits
-from tq.app.arguments import Parameters
+from tq.app.arguments import Parameters, keyword_parameters
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.interfaces import AppInterface
 from tq.app.invoke import TaskInvoker, require_limits
@@ -97,6 +97,7 @@ class BatchDefinition(Definition):
                 f"batch task {name} must have exactly one parameter, the list of items, but has: "
                 f"{', '.join(declared.names) or 'none'}. To pass several values per item, make the item a dataclass."
             )
+        self._list_parameter = declared.names[0]
         self.parameters = Parameters(lambda item: None, name)
 
     def resolve_hints(self) -> tuple[Hints, Any]:
@@ -124,7 +125,14 @@ class BatchDefinition(Definition):
         return next(iter(get_args(hint)), Any)
 
     def check_options(self, options: Mapping[str, Any]) -> None:
-        """Raise ``InvalidRequest`` for an option that applies per key, because a batch has items with any keys."""
+        """Raise ``InvalidRequest`` for an option that applies per key, or a cost function that expects the list."""
+        for limit in options.get("limits") or ():
+            if self._list_parameter != ITEM and keyword_parameters(limit.cost_option) == (self._list_parameter,):
+                raise InvalidRequest(
+                    f"batch task {self.name}: the function in `cost()` of limit {limit.name} receives one item, not the "
+                    f"list `{self._list_parameter}`. Name its parameter `item`, and return that item's cost.",
+                    detail={"field": "limits"},
+                )
         keyed = [f"`{name}=`" for name in _KEYED_OPTIONS if options.get(name) is not None]
         keyed += [
             f"`per()` on limit {each.name}" for each in options.get("limits") or () if each.key_option is not None

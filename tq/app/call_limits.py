@@ -36,18 +36,11 @@ class CallLimits:
         parameters = self._parameters
         if parameters.positional[:1] in (["self"], ["cls"]) or parameters.var_args or parameters.var_kwargs:
             return  # The arguments that a call will pass are not known yet.
-        args = [name for name in parameters.required if name in parameters.positional]
-        kwargs = dict.fromkeys(name for name in parameters.required if name not in args)
         for limit in self.limits:
             for method, function in (("cost", limit.cost_option), ("per", limit.key_option)):
-                if (
-                    callable(function)
-                    and not parameters.passes_by_name(function)
-                    and not _accepts(function, args, kwargs)
-                ):
+                if callable(function) and (problem := _find_problem(function, parameters)) is not None:
                     raise InvalidRequest(
-                        f"{self._owner}: the function in `{method}()` of limit {limit.name} does not match the "
-                        f"arguments. Name its parameters after some of these: {', '.join(parameters.names) or 'none'}.",
+                        f"{self._owner}: the function in `{method}()` of limit {limit.name} {problem}",
                         detail={"field": "limits"},
                     )
 
@@ -115,7 +108,19 @@ def _check_counts(owner: str, uses: Iterable[LimitUse]) -> None:
         raise about(owner, error) from None
 
 
-def _accepts(function: Callable[..., Any], args: list[str], kwargs: Mapping[str, Any]) -> bool:
+def _find_problem(function: Callable[..., Any], parameters: Parameters) -> str | None:
+    if inspect.iscoroutinefunction(function):
+        return "is an `async def` function, which tq cannot await when it computes a call's limits. Use `def`."
+    # A function that receives the whole call must accept it with and without the optional arguments.
+    calls = (parameters.required, parameters.names)
+    if parameters.passes_by_name(function) or all(_accepts(function, parameters, names) for names in calls):
+        return None
+    return f"does not match the arguments. Name its parameters after some of these: {', '.join(parameters.names) or 'none'}."
+
+
+def _accepts(function: Callable[..., Any], parameters: Parameters, names: list[str]) -> bool:
+    args = [name for name in names if name in parameters.positional]
+    kwargs = dict.fromkeys(name for name in names if name not in args)
     try:
         with suppress(ValueError):  # Many built-in functions have no signature.
             inspect.signature(function).bind(*args, **kwargs)

@@ -160,7 +160,7 @@ def parse_value(kind: str, value: object) -> LimitValue:
     field, parts = str(kind), rates.split(value)
     if parts is None or (kind == LimitKind.QUOTA and parts[2] is not None):
         hint = rates.SYNTAX_HINT if kind == LimitKind.RATE else "a quota such as 1000/d or 50/h"
-        raise InvalidRequest.of(field, value, f"must be {hint}")
+        raise InvalidRequest.of(field, value, f"must be {hint}, with integers of at most nine digits")
     units, per_ms, burst = parts
     if not units or not 1 <= per_ms <= limits.RATE_PER_MS_MAX:
         raise InvalidRequest.of(field, value, "must allow at least 1 unit in a period of 1 ms to 366 days")

@@ -561,6 +561,7 @@ def test_a_batch_task_can_be_called_and_pickled():
         ({"concurrency_key": "a"}, "concurrency_key"),
         ({"rate_key": "a", "rate": "1/s"}, "rate_key"),
         ({"limits": [module_app.limit("slots", concurrency=1).per("a")]}, "slots"),
+        ({"limits": [module_app.limit("tokens", rate="9/s").cost(lambda numbers: len(numbers))]}, "`item`"),
     ],
 )
 def test_an_invalid_option_fails_at_import(app, options, named):

@@ -43,6 +43,10 @@ def declare(app, runtime, body, name="job", **options):
 def work(text: str, tenant: str = "") -> None: ...
 
 
+async def count_tokens(text: str) -> int:
+    return len(text)
+
+
 @pytest.mark.parametrize(
     ("declaration", "words"),
     [
@@ -60,6 +64,8 @@ def work(text: str, tenant: str = "") -> None: ...
         (lambda app, _: app.task(limits=["api"])(work), ["`app.limit()`"]),
         (lambda app, rate: app.task(limits=[rate, rate.cost(2)])(work), ["api more than once"]),
         (lambda app, rate: app.task(limits=[rate.per(lambda a, b, c: a)])(work), ["`per()`", "text, tenant"]),
+        (lambda app, rate: app.task(limits=[rate.per(lambda tenent: tenent)])(work), ["`per()`", "text, tenant"]),
+        (lambda app, rate: app.task(limits=[rate.cost(count_tokens)])(work), ["`cost()`", "`async def`"]),
         (lambda _, rate: step(limits=[rate.cost(lambda a, b, c: 1)])(work), ["step work", "`cost()`"]),
         (lambda app, _: step(limits=[app.limit(f"l{n}", rate="1/s") for n in range(5)])(work), ["at most 4"]),
         (lambda app, rate: app.task(limits=[rate.per("a")], rate_key="b", concurrency_key="c")(work), ["at most 2"]),
