@@ -63,6 +63,8 @@ class Charge:
 STEP_CHARGE: Final[ContextVar[Charge | None]] = ContextVar("tq_step_charge", default=None)
 """The charge of the innermost running step that has limits."""
 _USED_LOCK: Final = new_lock()
+PAUSE_MS_MIN: Final = 100
+"""The shortest pause. A rejected call is refunded, so only a delay that can double keeps it from repeating in a loop."""
 
 
 class AttemptCharges:
@@ -116,7 +118,7 @@ class AttemptCharges:
         name, key = snooze.pause.name, snooze.pause.fixed_key
         if key is None:
             key = next((use.key for charge in self.in_scope() for use in charge.uses if use.name == name), None)
-        return Pause(name, key, for_ms)
+        return Pause(name, key, max(for_ms, PAUSE_MS_MIN))
 
     def note_pause(self, error: BaseException) -> None:
         """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker."""

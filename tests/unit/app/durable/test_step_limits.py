@@ -151,6 +151,24 @@ def test_pause_repeats_only_the_step_without_using_a_try(decorator, runtime):
         assert [(info.outcome, info.retries) for info in app.client.steps(handle.id).steps] == [("completed", 0)]
 
 
+def test_pause_of_zero_seconds_still_backs_off():
+    app = App()
+    api = app.limit("api", rate="1000/s")
+
+    def rejected(_number):
+        starts.note()
+        if len(starts) < 8:
+            raise Snooze(0, pause=api)
+
+    call = as_step("trio", rejected, limits=[api])
+    job = as_task(app, "trio", lambda: call(1))
+    with memory_broker() as broker:
+        starts = Starts(broker)
+        broker.run(app)
+        job.submit().result()
+    assert starts.gaps[-3:] == [2, 3, 6]
+
+
 @each_runtime
 def test_each_try_is_charged(runtime):
     app = App()
