@@ -225,7 +225,9 @@ class BatchInvoker(TaskInvoker):
             with call.isolating(item):
                 encoded = self._encode_result(materialize(value, self._definition.result_iterable_type))
                 call.outcomes[item.context.fence] = outcome_of_result("", encoded)
-        if call.context.charges is not None and any(outcome.kind != SNOOZE for outcome in call.outcomes.values()):
+        if not call.items:
+            charges_of(call.context).refund_task()
+        elif call.context.charges is not None and any(outcome.kind != SNOOZE for outcome in call.outcomes.values()):
             charges_of(call.context).keep_estimates_if_paused()  # The call was not rejected as a whole.
         return ItemOutcomes([call.outcomes[item.context.fence] for item in call.context.items])
 

@@ -305,6 +305,9 @@ class WorkerCore:
             if self._backlog.is_wanted:
                 messages.append(self._backlog.create_request(self._next_rid()))
             messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
+        if side_channel.limits.is_in_use and self.session is not None:
+            # A stopped handler does not wait for its settlements, and its outcome would make them stale.
+            messages += side_channel.limits.take_messages(self._next_rid, self.session, now_ms)
         if self._reports.has_unsent:
             # While prefetched tasks remain, more outcomes will follow soon. Wait for them, unless a claim is being sent
             # anyway.

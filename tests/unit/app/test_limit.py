@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from itertools import pairwise
 
+import anyio
 import pytest
 
 from tq import App, Fatal, Retry, Snooze, step
@@ -163,6 +164,42 @@ def test_pause_refunds_estimates_but_not_reported_use(units):
         job.submit()
         broker.advance(1)
         assert [limit.used for limit in app.client.limits()] == [0, units]
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_reported_use_applies_when_the_task_is_cancelled(runtime):
+    app = App()
+    tokens = app.limit("tokens", quota="1000/d")
+
+    @app.task(limits=[tokens], runtime=runtime)
+    async def job() -> None:
+        tokens.used(300)
+        await anyio.sleep_forever()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(1)
+        handle.cancel(wait=60)
+        assert app.client.limits("tokens")[0].used == 300
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_worker_with_another_signature_uses_no_quota(is_batch):
+    old, new = App(), App()
+    daily = old.limit("daily", quota="100/d")
+
+    def takes_numbers(item: list[int]) -> None: ...
+
+    def takes_text(item: str) -> None: ...
+
+    (old.batch_task if is_batch else old.task)(name="job", limits=[daily])(takes_numbers)
+    with memory_broker() as broker:
+        broker.run(old)
+        broker.use(new)
+        handle = new.task(name="job", limits=[daily])(takes_text).submit("tea")
+        broker.advance(10)
+        assert (handle.status().state, old.client.limits("daily")[0].used) == ("scheduled", 0)
 
 
 def test_pause_of_a_keyed_limit_stops_only_that_key():

@@ -64,7 +64,7 @@ STEP_CHARGE: Final[ContextVar[Charge | None]] = ContextVar("tq_step_charge", def
 """The charge of the innermost running step that has limits."""
 _USED_LOCK: Final = new_lock()
 PAUSE_MS_MIN: Final = 100
-"""The shortest pause. A rejected call is refunded, so only a delay that can double keeps it from repeating in a loop."""
+"""The shortest pause. A rejected call is refunded, so only a delay that can double stops it from looping."""
 
 
 class AttemptCharges:
@@ -147,6 +147,11 @@ class AttemptCharges:
         """End a charge whose step never started, or withdraw the request for it."""
         self._send_settlement(Settle(charge.number, {}, is_unused=True, pause=None))
 
+    def refund_task(self) -> None:
+        """Refund the task's own charge, because its function was not called."""
+        if self.task_charge.uses:
+            self.refund(self.task_charge)
+
     def settle(self, charge: Charge, pause: Pause | None) -> Handoff[LimitResponse]:
         """End a charge whose step or task has run, without waiting for the broker.
 
@@ -176,15 +181,15 @@ class AttemptCharges:
 
     def finish(self) -> None:
         """Settle the remaining charges, and block until the broker has stored all settlements."""
-        for settlement in self._settle_remaining():
+        for settlement in self.settle_remaining():
             settlement.wait(self._context)
 
     async def afinish(self) -> None:
         """Do what ``finish`` does, without blocking the event loop."""
-        for settlement in self._settle_remaining():
+        for settlement in self.settle_remaining():
             await settlement.await_value()
 
-    def _settle_remaining(self) -> list[Handoff[LimitResponse]]:
+    def settle_remaining(self) -> list[Handoff[LimitResponse]]:
         """Refund an unused prepaid charge and settle the task's own. Return the settlements that are in progress."""
         if (unused := self.take_prepaid(self._prepaid)) is not None:
             self.refund(unused)

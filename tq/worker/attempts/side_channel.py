@@ -276,8 +276,6 @@ class SideChannel:
             messages.append(m.Checkpoint(rid, session, items))
         for rid, writes in self.step_writes.take_batches(next_rid, now_ms):
             messages.append(m.Remember(rid, session, [item for write in writes for item in _wire_items(write)]))
-        if self.limits.is_in_use:
-            messages += self.limits.take_messages(next_rid, session, now_ms)
         if self.values.is_in_use:
             messages += self.values.take_messages(next_rid, session, now_ms)
         for rid, (request,) in self.page_requests.take_batches(next_rid, now_ms):

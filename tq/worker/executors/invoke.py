@@ -22,7 +22,7 @@ from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error, outcome_of_result
+from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, outcome_of_error, outcome_of_result
 from tq.worker.context import CURRENT, Context, is_last_attempt
 from tq.worker.durable.flush import afinish_run, aload_history, finish_run, load_history
 from tq.worker.durable.writer import NeedsUpgrade
@@ -129,8 +129,10 @@ def _abandon(context: Context) -> None:
     """Clean up after an ``async def`` handler was cancelled.
 
     Any of its step calls that are still waiting for their outcome are stopped. If the rate limit dropped some of its
-    log lines, that is reported now.
+    log lines, that is reported now. The use of named limits that it has reported is sent without waiting.
     """
+    if context.charges is not None:
+        context.charges.settle_remaining()
     if context.step_log is not None:
         context.step_log.sequencer.stop()
     report_dropped_lines(context)
@@ -163,6 +165,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     kind, body = outcome_of_error(original, handler.give_up_on)
     if kind == SNOOZE and context.channel is not None:
         charges_of(context).note_pause(original)
+    if kind == MISMATCHED and context.charges is not None:
+        charges_of(context).refund_task()
     if kind == FAIL and context.step_log is not None:
         decoded = FailureBody.decode(body)
         if name is not None:
