@@ -950,7 +950,7 @@ class Model:
         is_shared: bool = False,
     ) -> None:
         is_last = permanent or task.attempt >= task.options.retry.attempts_max
-        if is_shared and is_last and self.batches.halve(task):
+        if is_shared and is_last and self.batches.halve(task, retry_after):
             return
         self.end_lease(task, what)
         if was_cut_off := what == "timed_out":

@@ -69,14 +69,19 @@ class Batches:
     def carrier(self, id: bytes, fence: int) -> Task | None:
         return next((task for task in self.model.tasks.values() if task.carries == (id, fence)), None)
 
-    def halve(self, task: Task) -> bool:
+    def halve(self, task: Task, delay: int | None = None) -> bool:
         """Release an item without blaming it, unless it ran alone or is being cancelled. Return whether it was."""
         if task.batch is None or task.cancelling:
             return False
         _first_fence, size = task.batch
         self.model.end_lease(task, "released")
-        task.state, task.attempt, task.batch_max = State.PENDING, task.attempt - 1, (size + 1) // 2
-        self.model.named_limits.pending(task)
+        task.attempt, task.batch_max = task.attempt - 1, (size + 1) // 2
+        if delay:
+            task.limits.own_delay, task.limits.is_resumed = delay, False
+            self.model.to_scheduled(task, self.model.time + delay)
+        else:
+            task.state = State.PENDING
+            self.model.named_limits.pending(task)
         return True
 
 

@@ -449,6 +449,21 @@ def test_the_items_of_a_failed_batch_are_retried_together(app, broker, calls):
     assert calls == [8, 8, 8]
 
 
+def test_halves_wait_as_long_as_the_function_asked(app, broker, calls):
+    @app.batch_task(size=4, retry=Retry(max_attempts=1))
+    def ask(numbers: list[int]) -> None:
+        calls.append(numbers)
+        if len(calls) == 1:
+            raise Retry.after(60)
+
+    broker.run(app, concurrency=1)
+    handles = submit(ask, range(4))
+    broker.advance(59)
+    assert calls == [[0, 1, 2, 3]]
+    broker.advance(2)
+    assert (calls[1:], states(handles)) == ([[0, 1], [2, 3]], ["completed"] * 4)
+
+
 def test_a_batch_holds_one_slot(app, broker, calls):
     @app.batch_task(size=3, limits=[app.limit("slots", concurrency=2)])
     async def slow(numbers: list[int]) -> None:

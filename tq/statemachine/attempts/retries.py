@@ -55,7 +55,7 @@ def fail(
     """
     stored = error.to_stored(ctx.state_format) if isinstance(error, stored_text.BrokerError) else error
     if is_shared and halving.can_halve(task) and (final_reason or task.attempt >= task.attempts_max):
-        halving.halve(ctx, task, outcome, stored)
+        halving.halve(ctx, task, outcome, stored, retry_after_ms)
         return
     history.record(ctx, task, history_kind, outcome, stored, facts)
     event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED

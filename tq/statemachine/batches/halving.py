@@ -15,7 +15,7 @@ from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import emit, to_pending
+from tq.statemachine.tasks.transitions import emit, to_pending, to_scheduled
 
 BATCH_LOST: Final = stored_text.BrokerError("WorkerLost", stored_text.BATCH_LOST())
 
@@ -25,11 +25,18 @@ def can_halve(task: Task) -> bool:
     return task.named is not None and task.named.batch_size > 1 and not task.is_cancelling
 
 
-def halve(ctx: ApplyContext, task: Task, outcome: int | None, error: list[Any]) -> None:
-    """Release an item, which counts as neither an attempt nor a crash. Its history records the batch's error."""
+def halve(ctx: ApplyContext, task: Task, outcome: int | None, error: list[Any], delay_ms: int | None = None) -> None:
+    """Release an item, which counts as neither an attempt nor a crash. Its history records the batch's error.
+
+    ``delay_ms`` is the time for which the handler asked to wait before it is called again.
+    """
     assert task.named is not None
     history.record(ctx, task, history.RELEASED, outcome, error)
     emit(ctx, EventKind.RELEASED, task)
     task.named.batch_max = (task.named.batch_size + 1) // 2
     task.attempt -= 1
-    to_pending(ctx, task, Event.RELEASE, keeps_position=True)
+    if delay_ms:
+        task.named.snooze_ms = delay_ms  # The item then returns to its position.
+        to_scheduled(ctx, task, Event.SNOOZE, ctx.time_ms + delay_ms)
+    else:
+        to_pending(ctx, task, Event.RELEASE, keeps_position=True)
