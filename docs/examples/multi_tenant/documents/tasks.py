@@ -11,6 +11,7 @@ WEEK = 7 * 24 * 3600
 APPROVAL_ABOVE_WORDS = 10
 
 ocr_slots = app.limit("documents.ocr", concurrency=2)
+callback_slots = app.limit("documents.callbacks", concurrency=2)
 daily = app.limit("documents.daily", quota="1000/d")
 stage = app.value("stage", str)
 approval = app.promise("approval", bool, queue="documents", expires_in=WEEK)
@@ -35,7 +36,7 @@ def process(tenant: str, name: str, content: str) -> bool:
     return approval.task(f"Publish {name}?", key=current().id).result()
 
 
-@app.on_finished(process, queue="documents.hooks")
+@app.on_finished(process, queue="documents.hooks", limits=[callback_slots.per(lambda tenant: tenant)])
 def finish(task: Finished[bool], tenant: str, name: str) -> None:
     if task.state == "completed":
         state = "published" if task.result else "rejected"

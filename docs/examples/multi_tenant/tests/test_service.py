@@ -109,6 +109,18 @@ def test_callback_is_retried(broker: MemoryBroker, acme: Tenant) -> None:
     assert acme.events == [{"document": "a", "state": "published"}]
 
 
+def test_callbacks_are_limited_per_tenant(
+    broker: MemoryBroker, acme: Tenant, add_tenant: Callable[[str], Tenant]
+) -> None:
+    globex = add_tenant("globex")
+    broker.advance(1)
+    broker.client.pause_limit("documents.callbacks", 3600, key="acme")
+    for tenant in (acme, globex):
+        tenant.request("PUT", "/documents/a", content="short")
+    broker.advance(60)
+    assert (len(acme.events), len(globex.events)) == (0, 1)
+
+
 def test_tenant_cannot_reach_another_tenants_document(acme: Tenant, add_tenant: Callable[[str], Tenant]) -> None:
     globex = add_tenant("globex")
     acme.request("PUT", "/documents/a", content=LONG)
