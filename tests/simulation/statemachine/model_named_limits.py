@@ -355,14 +355,17 @@ class NamedLimits:
             current = [values.get(name) for values in self.declarations.values()]
             definition.versions = [value for value in definition.versions if value in current]
             if definition.versions and definition.declared != definition.versions[-1]:
-                definition.declared = definition.versions[-1]
                 self._mark_configured(name)
+                definition.declared = definition.versions[-1]
 
     def _is_other_kind(self, name: str, kind: str) -> bool:
         return name in self.definitions and self.definitions[name].kind != kind
 
     def _mark_configured(self, name: str) -> None:
         self.changed_at[name], self.configured_in[name] = self.model.time, self.model.index
+        for id, account in self.accounts.items():  # The old rate pays off the debt until now.
+            if id[0] == name and (value := self.value(id)) is not None and value.kind is LimitKind.RATE:
+                account.debt, account.time = self.debt(id, self.model.time), self.model.time
 
     def change(self, command: c.LimitChange) -> Any:
         name, key = id = command.name, command.key
@@ -388,6 +391,8 @@ class NamedLimits:
             self.definitions[name].override = None
             if not self.definitions[name].versions:
                 del self.definitions[name]
+                for other in [other for other in self.accounts if other[0] == name]:
+                    self.accounts[other].debt = Fraction(0)
         return None
 
     # ---- comparison --------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from typing import Final
 import attrs
 
 from tq.model import cbor
-from tq.model.named_limits import LimitValue, load_value
+from tq.model.named_limits import LimitKind, LimitValue, load_value
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -22,6 +22,7 @@ from tq.store.txn import ReadTxn, Txn
 NAMED_MARK: Final = 0xFF
 """The first byte of a named limit's ID. The ID of a rate key or concurrency key starts with a queue number instead."""
 _NO_KEY: Final = bytes(8)
+_FORMER_RATES_MAX: Final = 16
 
 
 @attrs.define(eq=False)
@@ -32,6 +33,8 @@ class Definition:
         declared: The value from the workers' code that applies, or None if no worker has declared one.
         override: The value that an operator has set.
         versions: The number of sessions that declare each value, in the order of their first declaration.
+        former_rates: The latest replaced values of a rate with the times at which they ended, oldest first. A change
+            reaches the keys in slices, and each key must first pay off its debt at the rates that applied until then.
     """
 
     name: str
@@ -39,14 +42,21 @@ class Definition:
     declared: str | None = None
     override: str | None = None
     versions: dict[str, int] = attrs.Factory(dict)
+    former_rates: list[tuple[str, int]] = attrs.Factory(list)
 
     @property
     def value(self) -> LimitValue | None:
         text = self.override or self.declared
         return None if text is None else load_value(self.kind, text)
 
+    def note_replaced(self, old_value: LimitValue | None, now_ms: int) -> None:
+        """Remember that ``old_value`` applied until now, if it is a rate that has been replaced."""
+        if old_value is not None and old_value.kind is LimitKind.RATE and old_value != self.value:
+            self.former_rates = [*self.former_rates, (str(old_value), now_ms)][-_FORMER_RATES_MAX:]
+
     def save(self, txn: Txn) -> None:
-        row = [self.name, self.kind, self.declared, self.override, list(map(list, self.versions.items()))]
+        versions, former_rates = list(map(list, self.versions.items())), list(map(list, self.former_rates))
+        row = [self.name, self.kind, self.declared, self.override, versions, former_rates]
         txn.put(Table.KEYS, keys.limit_definition(limit_id(self.name)), cbor.dumps(row))
 
 
@@ -54,8 +64,9 @@ def read_definitions(txn: ReadTxn) -> dict[bytes, Definition]:
     """Return all definitions by their ID."""
     definitions = {}
     for _key, raw in scan(txn, Table.KEYS, keys.limit_definition()):
-        name, kind, declared, override, versions = cbor.loads(raw)
-        definitions[limit_id(name)] = Definition(name, kind, declared, override, dict(versions))
+        name, kind, declared, override, versions, rates = cbor.loads(raw)
+        former_rates = [(text, until_ms) for text, until_ms in rates]
+        definitions[limit_id(name)] = Definition(name, kind, declared, override, dict(versions), former_rates)
     return definitions
 
 

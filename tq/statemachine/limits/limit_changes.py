@@ -1,7 +1,7 @@
 """The commands that define named limits: LIMITS_DECLARE from workers, and LIMIT_CHANGE from operators.
 
-A changed value keeps the debt and the pause. It applies to all keys immediately, and their waiting tasks are moved in
-slices (the KEYS_SET timer).
+A changed value keeps the unpaid debt and the pause. It applies to all keys immediately, and their waiting tasks are
+moved in slices (the KEYS_SET timer).
 """
 
 from __future__ import annotations
@@ -63,11 +63,13 @@ def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
     elif command.change == "resume":
         limit.paused_until_ms = limit.debt = limit.charged_ms = 0
     elif command.key is not None:
+        limit.pay_off(limit.value, ctx.time_ms)
         limit.override = None if text is None else [str(command.kind), text]
         limit.use_definition(ctx.named_limits.definitions.get(without_key(limit.id)))
     elif text is not None or limit.id in ctx.named_limits.definitions:
         definition = _get_or_create(ctx, command.name, str(command.kind))
-        definition.override = text
+        old_value, definition.override = definition.value, text
+        definition.note_replaced(old_value, ctx.time_ms)
         if text is None and not definition.versions:
             del ctx.named_limits.definitions[limit.id]
             ctx.txn.delete(Table.KEYS, keys.limit_definition(limit.id))
@@ -142,6 +144,7 @@ def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: 
     if not versions[text]:
         del versions[text]
     definition.declared = next(reversed(versions), definition.declared)
+    definition.note_replaced(old_value, ctx.time_ms)
     definition.save(ctx.txn)
     if definition.value != old_value:
         _apply_value(ctx, definition.name)

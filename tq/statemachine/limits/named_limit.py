@@ -2,7 +2,7 @@
 
 A limit answers one question: from when is it open? A start is charged in full as soon as the limit is open, even into
 debt, so a large cost never waits for more capacity than a small one. The debt is stored in units instead of as a time,
-so that it keeps its meaning when the value changes.
+so that it keeps its meaning when the value changes. A rate pays it off only for the time during which that rate applies.
 
 The state does not depend on the kind. Every charge counts as running, even while the name is undeclared, so a
 concurrency that is declared later starts with the right count.
@@ -83,13 +83,15 @@ class NamedLimit:
         return cbor.dumps(_stored_fields(self))
 
     def use_definition(self, definition: Definition | None) -> None:
-        """Set ``value``. An override for another kind is left over from a deleted limit, and is ignored."""
+        """Set ``value``. A deleted limit has no debt, and an override that it left for another kind is ignored."""
         if definition is None:
-            self.value = None
+            self.value, self.debt = None, 0
         elif self.override is not None and self.override[0] == definition.kind:
             self.value = load_value(*self.override)
         else:
             self.value = definition.value
+            for text, until_ms in definition.former_rates:
+                self.pay_off(load_value(_RATE, text), until_ms)
 
     # ---- Queries ----
 
@@ -167,6 +169,11 @@ class NamedLimit:
         if units and self.value is not None and self.value.kind is not _CONCURRENCY:
             self.debt = min(_STORED_MAX, self._debt_after_pause(self.value, now_ms) + units * _MICRO)
             self.charged_ms = now_ms
+
+    def pay_off(self, value: LimitValue | None, until_ms: int) -> None:
+        """Deduct what a rate has paid off by the time at which it is replaced."""
+        if value is not None and value.kind is _RATE and self.debt and self.charged_ms < until_ms:
+            self.debt, self.charged_ms = self._debt_at(value, until_ms), until_ms
 
     def correct(self, now_ms: int, difference: int, charged_ms: int) -> bool:
         """Add to an earlier charge, or refund a part. Return False if its quota period is over, or nothing counts."""

@@ -360,6 +360,43 @@ def test_changed_rate_keeps_its_debt():
     assert (d.wait(9_999), d.start(), d.wait(1), d.start()) == (False, [], True, [2])
 
 
+@pytest.mark.parametrize("changer", ["worker", "operator", "operator, for the key"])
+@each_scope
+def test_lowered_rate_does_not_revive_paid_debt(key, changer):
+    d = LimitDriver(api=("rate", "100/s burst 1"))
+    d.add([1], use(key=key, cost=100))
+    d.start()
+    d.wait(980)
+    if changer == "worker":
+        d.declare(api=("rate", "1/h burst 1"))
+    else:
+        d.execute(c.LimitChange("api", "set", None if changer == "operator" else key, "rate", "1/h burst 1"))
+    d.add([2], use(key=key))
+    assert (d.wait(2 * limits.HOUR_MS - 1), d.start(), d.wait(1), d.start()) == (False, [], True, [2])
+
+
+def test_key_pays_at_each_rate_that_applied_since_its_last_use():
+    d = LimitDriver(api=("rate", "100/s"))
+    d.add([1], use(key="tenant", cost=100))
+    d.start()
+    for elapsed_ms, rate in ((500, "10/s"), (1_000, "1/h"), (1_000, "1000/s")):
+        d.now_ms += elapsed_ms  # No timer fires, so the changes do not reach the key.
+        d.execute(c.LimitChange("api", "set", None, "rate", rate))
+    assert d.limit(key="tenant")["keys"][0]["used"] == 100 - 50 - 10
+
+
+@each_scope
+def test_deleted_limit_leaves_no_debt_to_a_new_one(key):
+    d = LimitDriver(api=("rate", "100/s burst 1"))
+    d.add([1, 2], use(key=key, cost=100))
+    d.start()
+    d.declare()
+    d.execute(c.LimitChange("api", "unset"))
+    d.wait(limits.HOUR_MS)
+    d.declare(api=("rate", "1/h burst 1"))
+    assert (d.limit(key=key)["waiting"], d.start()) == (1, [2])
+
+
 def test_changed_value_reaches_all_keys_in_slices(monkeypatch):
     monkeypatch.setattr(limits, "KEY_LIMIT_SLICE_TASKS", 3)
     d = LimitDriver(api=ONE_SLOT)
