@@ -537,6 +537,24 @@ def test_a_pause_keeps_the_items_together_and_uses_no_attempt(app, broker, calls
     assert [handle.status().attempt for handle in handles] == [1] * 4
 
 
+@pytest.mark.parametrize("is_raised", [True, False])
+def test_repeated_pauses_double_the_delay_of_every_item(app, broker, calls, is_raised):
+    requests = app.limit("requests", rate="10/s")
+
+    @app.batch_task(size=3, limits=[requests])
+    def ask(numbers: list[int]) -> list[Exception]:
+        calls.append((round((broker.now - start).total_seconds()), numbers))
+        if is_raised:
+            raise Snooze(10, pause=requests)
+        return [Snooze(10, pause=requests) for _ in numbers]
+
+    broker.run(app)
+    start = broker.now
+    submit(ask, range(3))
+    broker.advance(100)
+    assert calls == [(seconds, [0, 1, 2]) for seconds in (0, 10, 30, 70)]
+
+
 def test_an_item_with_a_key_from_another_client_runs_alone(app, broker, calls):
     double = declare_double(app, calls)
     for number in range(2):

@@ -16,8 +16,9 @@ import attrs
 
 from tq import limits
 from tq.errors import StaleFence, TqError
+from tq.model.enums import SNOOZE
 from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, GrantedLimits
-from tq.protocol.outcomes import replace_surrogates
+from tq.protocol.outcomes import AttemptOutcome, replace_surrogates
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Snooze, deciding
 from tq.worker.attempts.handoff import Handoff
@@ -27,10 +28,11 @@ from tq.worker.attempts.limit_requests import (
     LimitResponse,
     Pause,
     Settle,
+    Settled,
     Uses,
     limit_set,
 )
-from tq.worker.attempts.outcomes import delay_ms_of
+from tq.worker.attempts.outcomes import ITEMIZED, delay_ms_of
 from tq.worker.attempts.state import LAZY_INIT_LOCK
 from tq.worker.context import Context
 
@@ -80,6 +82,7 @@ class AttemptCharges:
         self.grant_field: list[Any] | None = None  # Kept for passing it on to a child process.
         self._prepaid = prepaid
         self._pause: Pause | None = None
+        self._task_settlement: Handoff[LimitResponse] | None = None
         self._context = context
         self._unused_prepaid = {limit_set(prepaid): prepaid} if prepaid else {}  # Removal from a dict needs no lock.
         self._numbers = count(FIRST_REQUEST)
@@ -179,22 +182,42 @@ class AttemptCharges:
 
     # ---- the end of the attempt -----------------------------------------------------------------------
 
-    def finish(self) -> None:
-        """Settle the remaining charges, and block until the broker has stored all settlements."""
+    def finish(self, outcome: AttemptOutcome) -> AttemptOutcome:
+        """Settle the remaining charges, block until the broker has stored them, and return the outcome to report."""
         for settlement in self.settle_remaining():
             settlement.wait(self._context)
+        if self._task_settlement is None:
+            return outcome
+        return self._with_own_delay(outcome, self._task_settlement.wait(self._context))
 
-    async def afinish(self) -> None:
+    async def afinish(self, outcome: AttemptOutcome) -> AttemptOutcome:
         """Do what ``finish`` does, without blocking the event loop."""
         for settlement in self.settle_remaining():
             await settlement.await_value()
+        if self._task_settlement is None:
+            return outcome
+        return self._with_own_delay(outcome, await self._task_settlement.await_value())
+
+    def _with_own_delay(self, outcome: AttemptOutcome, response: LimitResponse) -> AttemptOutcome:
+        """Lengthen the snoozes that paused a limit to the delay that the broker has chosen.
+
+        The broker counts pauses only for a batch's first item. If the other items came back earlier, they would pause
+        the limit again as soon as it opens.
+        """
+        if outcome.kind == ITEMIZED:
+            items = [list(self._with_own_delay(AttemptOutcome(*item), response)) for item in outcome.body]
+            return AttemptOutcome(ITEMIZED, items)
+        if self._pause is None or outcome.kind != SNOOZE or not isinstance(response, Settled):
+            return outcome
+        has_paused = max(outcome.body, PAUSE_MS_MIN) == self._pause.for_ms
+        return AttemptOutcome(SNOOZE, max(outcome.body, response.delay_ms)) if has_paused else outcome
 
     def settle_remaining(self) -> list[Handoff[LimitResponse]]:
         """Refund an unused prepaid charge and settle the task's own. Return the settlements that are in progress."""
         if (unused := self.take_prepaid(self._prepaid)) is not None:
             self.refund(unused)
         if self._pause is not None or self.task_charge.corrections:
-            self.settle(self.task_charge, self._pause)
+            self._task_settlement = self.settle(self.task_charge, self._pause)
         return list(self._settlements)
 
 

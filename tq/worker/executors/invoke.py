@@ -66,7 +66,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         if outcome.kind == COMPLETE:
             warn_unused_steps(context)
     if context.charges is not None:
-        context.charges.finish()
+        outcome = context.charges.finish(outcome)
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
@@ -120,7 +120,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         if outcome.kind == COMPLETE:
             warn_unused_steps(context)
     if context.charges is not None:
-        await context.charges.afinish()
+        outcome = await context.charges.afinish(outcome)
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
