@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import anyio
 import pytest
+import trio
 
 from tq import App, Fatal, Retry, Snooze, step
 from tq.errors import ConfigError, Conflict, InvalidRequest
@@ -267,3 +268,22 @@ def test_worker_exits_if_its_declaration_changes_the_kind():
         with pytest.raises(Conflict, match="api"):  # noqa: PT012
             broker.worker(new)
             broker.advance(1)
+
+
+@pytest.mark.parametrize("key", [None, "tenant"])
+def test_explain_names_the_limit_whether_or_not_a_worker_is_free(key):
+    app = App()
+    api = app.limit("llm.requests", rate="1/m burst 1")
+
+    @app.task(runtime="trio", limits=[api if key is None else api.per(key)])
+    async def ask() -> None:
+        await trio.sleep(100)
+
+    with memory_broker() as broker:
+        broker.run(app, concurrency=1)
+        _running, *pending = [ask.submit() for _ in range(3)]
+        for is_open in (False, True):
+            broker.advance(40)
+            for explanation in [broker.client.explain(handle.id) for handle in pending]:
+                assert "llm.requests" in str(explanation)
+                assert ("limit" in explanation.facts) is not is_open

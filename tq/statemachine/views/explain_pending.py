@@ -31,7 +31,8 @@ def explain_pending(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | No
         facts["has_worker"] = not any(isinstance(blocker, kinds.WorkerBlocker) for blocker in blockers)
     # The most important blocker comes last, so that its facts replace those of the others.
     clauses = [_describe(blocker, now_ms, facts) for blocker in reversed(blockers)]
-    return f"pending: {clauses[-1]}"
+    is_only_queued = isinstance(blockers[0], (kinds.Queued, kinds.BehindSameKey))
+    return f"pending: {clauses[-1]}{_describe_open_limits(task) if is_only_queued else ''}"
 
 
 def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
@@ -58,6 +59,16 @@ def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts) ->
     if wait.is_outranked:
         clauses.append("; other tasks that need the limit come first")
     return "".join(clauses)
+
+
+def _describe_open_limits(task: Task) -> str:
+    """Return a clause about the named limits that a task needs. They are open, but earlier tasks can close them."""
+    named = task.named
+    if named is None or not named.needs:
+        return ""
+    names = " and ".join([repr(use.name) for use in named.needs])
+    needed = f"limit {names}, which is" if len(named.needs) == 1 else f"limits {names}, which are"
+    return f"; {f'resuming at step {named.step!r}' if named.step else 'it'} needs a free worker and {needed} open now"
 
 
 def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
@@ -135,7 +146,7 @@ def _describe_key(blocker: kinds.KeyBlocker, now_ms: int, facts: WireFacts) -> s
             facts["limit"] = {"name": "rate_key", "value": key, "rate": str(rate), "opens_in_ms": opens_in_ms}
             return f"rate limit of {rate} reached for key {key!r}; {_next_start(opens_in_ms)}"
         case kinds.BehindSameKey():
-            return "queued behind other tasks with the same concurrency key or rate key"
+            return "queued behind other tasks that need a limit with the same key"
     assert_never(blocker)
 
 
