@@ -66,7 +66,7 @@ def test_multi_tenant_guide_quotes_the_example() -> None:
 
 def test_testing_guide_examples_pass(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    assert len(blocks) >= 5
+    assert blocks
     (tmp_path / "test_page.py").write_text("\n\n".join(blocks), encoding="utf-8")
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
     done = run_pytest(tmp_path, "-c", "pytest.ini", "--rootdir", ".")

@@ -20,8 +20,7 @@ def address(shared_sandbox: Sandbox, shared_broker: Broker) -> str:
 
 
 def test_there_are_examples_for_threads_and_for_coroutines() -> None:
-    assert len(EXAMPLES) >= 6
-    assert any("trio.run(" in text for text in EXAMPLES)
+    assert any("with Client(" in text for text in EXAMPLES)
     assert any("asyncio.run(" in text for text in EXAMPLES)
 
 

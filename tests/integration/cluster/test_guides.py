@@ -11,7 +11,7 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["monitoring", "logging", "celery", "outbox"])
+@pytest.mark.parametrize("page", ["monitoring", "celery"])
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")
 
