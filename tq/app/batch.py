@@ -257,8 +257,8 @@ class _Call:
 
     def fail(self, item: Item, error: BaseException) -> None:
         outcome = self.outcomes[item.context.fence] = outcome_of_error(error, item.context.give_up_on)
-        if outcome.kind == SNOOZE and (charges := charges_of(self.context)).find_pause(error) is not None:
-            charges.note_pause(error)
+        if outcome.kind == SNOOZE:
+            charges_of(self.context).note_pause(error)
 
     @contextmanager
     def isolating(self, item: Item) -> Iterator[None]:

@@ -83,8 +83,9 @@ class Limit:
         """Report the actual cost of the running step or task, which replaces its estimate.
 
         Repeated calls add up. The correction applies when the step's try or the task's attempt ends, even if it fails.
-        After a crash, the estimate stands. Outside a worker, the call does nothing. If neither the running step nor its
-        task has this limit, the worker logs a warning.
+        After a crash, or the task's timeout or deadline, the estimate stands. Outside a worker, or in a thread that
+        lacks the task's context variables, the call does nothing. If neither the running step nor its task has this
+        limit, the worker logs a warning.
 
         Args:
             units: The actual cost. Fractions are rounded up.

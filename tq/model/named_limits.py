@@ -24,6 +24,7 @@ TASK_CHARGE, PREPAID_CHARGE, FIRST_REQUEST = range(3)
 CHANGES: Final = ("set", "unset", "pause", "resume")
 """The changes that an operator can make to a limit."""
 _DIGITS: Final = re.compile("[0-9]{1,9}")
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class LimitKind(enum.StrEnum):
@@ -177,12 +178,19 @@ def load_value(kind: str, text: str) -> LimitValue:
 
 def check_limit_name(field: str, name: object) -> str:
     """Validate the name of a limit. The rules are those of queue names, because API keys match both with patterns."""
-    return check_name(field, name)
+    return _check_encodable(field, check_name(field, name))
 
 
 def check_limit_key(field: str, key: object) -> str | None:
     """Validate the key of a keyed use, or None."""
-    return None if key is None else check_text(field, key, limits.KEY_CHARS_MAX)
+    return None if key is None else _check_encodable(field, check_text(field, key, limits.KEY_CHARS_MAX))
+
+
+def _check_encodable(field: str, text: str) -> str:
+    """Reject a string that a worker could not send. Its event loop would fail instead of the task."""
+    if not text.isascii() and _SURROGATE.search(text):
+        raise InvalidRequest.of(field, text, "must not contain lone surrogates, which UTF-8 cannot encode")
+    return text
 
 
 def check_uses(field: str, value: Any) -> tuple[LimitUse, ...]:

@@ -519,6 +519,20 @@ def test_a_returned_pause_refunds_only_a_batch_that_was_rejected_as_a_whole(app,
     assert not app.client.limits("requests")[0].is_open
 
 
+def test_the_longest_returned_pause_applies(app, broker, calls):
+    requests = app.limit("requests", rate="10/s")
+
+    @app.batch_task(size=3, limits=[requests])
+    def ask(delays: list[int]) -> list[Exception]:
+        calls.append(delays)
+        return [Snooze(delay, pause=requests) for delay in delays]
+
+    broker.run(app)
+    submit(ask, [1, 300, 1])
+    broker.advance(200)
+    assert calls == [[1, 300, 1]]
+
+
 def test_a_pause_keeps_the_items_together_and_uses_no_attempt(app, broker, calls):
     requests = app.limit("requests", rate="10/s")
 

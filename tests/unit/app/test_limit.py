@@ -61,6 +61,7 @@ async def count_tokens(text: str) -> int:
         (lambda app, _: app.limit("x", concurrency=1).used(2), ["`used()`", "`rate=`"]),
         (lambda _, rate: rate.cost(-1), ["cost", "-1"]),
         (lambda _, rate: rate.cost(float("nan")), ["cost"]),
+        (lambda _, rate: rate.per("\ud800"), ["per", "UTF-8"]),
         (lambda _, rate: rate.per(7), ["per", "`str()`"]),
         (lambda app, rate: app.task(limits=rate)(work), ["work", "`limits=[requests]`"]),
         (lambda app, _: app.task(limits=["api"])(work), ["`app.limit()`"]),
@@ -201,6 +202,15 @@ def test_worker_with_another_signature_uses_no_quota(is_batch):
         handle = new.task(name="job", limits=[daily])(takes_text).submit("tea")
         broker.advance(10)
         assert (handle.status().state, old.client.limits("daily")[0].used) == ("scheduled", 0)
+
+
+def test_reported_use_is_capped_instead_of_rejected():
+    app = App()
+    traffic = app.limit("traffic", quota="999999999/d")
+    job = declare(app, "def", lambda _: [traffic.used(900_000_000) for _ in range(2)], limits=[traffic])
+    with inline(app):
+        job.submit()
+        assert app.client.limits("traffic")[0].used == 999_999_999
 
 
 def test_pause_of_a_keyed_limit_stops_only_that_key():

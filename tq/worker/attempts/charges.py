@@ -109,7 +109,7 @@ class AttemptCharges:
         for charge in self.in_scope():
             if any(use.name == name for use in charge.uses):
                 with _USED_LOCK:
-                    charge.used[name] = charge.used.get(name, 0) + units
+                    charge.used[name] = min(charge.used.get(name, 0) + units, limits.LIMIT_UNITS_MAX)
                 return True
         return False
 
@@ -124,8 +124,13 @@ class AttemptCharges:
         return Pause(name, key, max(for_ms, PAUSE_MS_MIN))
 
     def note_pause(self, error: BaseException) -> None:
-        """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker."""
-        self._pause = self.find_pause(error)
+        """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker.
+
+        If several items of a batch ask for one, the longest applies.
+        """
+        pause = self.find_pause(error)
+        if pause is not None and (self._pause is None or pause.for_ms > self._pause.for_ms):
+            self._pause = pause
 
     def keep_estimates_if_paused(self) -> None:
         """Prevent the noted pause from refunding the task's charge."""
