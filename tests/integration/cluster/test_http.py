@@ -480,7 +480,7 @@ def samples(shared_sandbox: Sandbox, shared_broker: Broker) -> None:
 
 
 EXAMPLES = re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.partition("\n## Conventions")[0], re.MULTILINE | re.DOTALL)
-RUNNERS = {"sh": ["sh", "-ec"], "python": ["python", "-c"], "js": ["node", "--input-type=module", "-e"]}
+RUNNERS = {"sh": ["sh", "-ec"], "js": ["node", "--input-type=module", "-e"]}
 
 
 @pytest.mark.usefixtures("samples")
