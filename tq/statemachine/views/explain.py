@@ -326,6 +326,9 @@ def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
             return f"while attempt {row['attempt']} of {task.attempts_max} was running on {row['worker']}"
     if task.attempt:
         return f"after {task.attempt} of {pluralize(task.attempts_max, 'attempt')}"
+    # A run that ends in a suspension or a snooze does not count as an attempt.
+    if task.started_ms and (task.snoozes or task.flags & t.HAS_CHECKPOINT_OR_STEPS):
+        return "while it was waiting to continue"
     return "before it started"
 
 

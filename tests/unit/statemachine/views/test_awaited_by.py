@@ -105,6 +105,7 @@ def test_explain_follows_a_wait_down_and_a_cancellation_up(broker):
     broker.client.cancel(top)
     broker.advance(5)
     assert causes(broker, bottom.id) == [middle, top]
+    assert "before it started" not in broker.client.explain(top).why
 
 
 def test_explain_does_not_blame_the_parent_for_a_direct_cancellation(broker):

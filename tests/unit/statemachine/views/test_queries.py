@@ -113,6 +113,8 @@ def test_explain_describes_failed_snoozed_and_cancelling_tasks() -> None:
     assert "attempt 1 of 5 failed" in text[0]
     assert all(part in text[1] for part in ("snoozed", "due in 500 ms"))
     assert all(part in text[2] for part in ("grace period", "2.5 s"))
+    d.execute(c.Cancel([id_of(2)], 10))
+    assert "before it started" not in queries.explain(d.txn, id_of(2), d.now_ms, None)[0]
 
 
 def test_explain_reports_progress_of_finished_tasks() -> None:
