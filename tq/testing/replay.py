@@ -22,7 +22,8 @@ def assert_replays(
     """Check that an app's current code matches a task's exported step history.
 
     The task function is replayed until it has made every call that the history records. Steps return their stored
-    results instead of running, so no broker is needed. Code outside steps does run.
+    results instead of running, so no broker is needed. Code outside steps does run. A completion hook reads its task
+    from the cluster, so check hooks with ``tq replay`` instead.
 
     Args:
         app: The ``App`` that defines the task.

@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tq import App, InvalidRequest, current, group, resource, sleep, step
+from tq import App, Finished, InvalidRequest, current, group, resource, sleep, step
+from tq.model.exported_history import ExportedHistory
 from tq.testing import assert_replays, memory_broker
+from tq.worker.durable.dry_run import ReplayStatus, read_only, replay_history
+from tq.worker.handlers import LoadedApp
 
 RUNTIMES = pytest.mark.parametrize("runtime", ["thread", "trio", "asyncio"])
 effects: list[str] = []
@@ -105,6 +109,32 @@ def test_task_is_replayed_with_the_results_of_its_parents(is_group: bool) -> Non
 def test_code_outside_steps_cannot_change_the_cluster() -> None:
     with pytest.raises(AssertionError, match="InvalidState"):
         assert_replays(build_app("thread", before=lambda app: app.client.pause("default")), export("thread"))
+
+
+def test_hook_may_read_its_tasks_values_in_a_replay_with_a_client() -> None:
+    app = App()
+    cents = app.value("cents", int)
+
+    @app.task
+    def order() -> None:
+        cents.set(5)
+
+    @app.on_finished(order, queue="hooks")
+    def bill(task: Finished[None]) -> None:
+        charge(cents.get(task.id))
+        sleep(86_400)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        id, client = order.submit().id, broker.client
+        broker.advance(60)
+        history = ExportedHistory.from_json(client.export_history(client.list(queue="hooks").tasks[0].id))
+        # The replay runs in another thread, which cannot drive the simulation.
+        info, values = client.get(id), client.task_values(id)
+    reader = SimpleNamespace(get=lambda *_, **__: info, task_values=lambda *_, **__: values)
+    loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
+    with read_only(loaded, reader):
+        assert replay_history(loaded, history).status is ReplayStatus.OK
 
 
 def test_changed_parameters_and_unknown_types_are_reported() -> None:

@@ -45,8 +45,8 @@ PATIENCE_S_DEFAULT: Final = 2.0
 TIMEOUT_S_DEFAULT: Final = 60.0
 _UNWIND_S: Final = 1.0  # How long a function may keep running once the result of its replay is known.
 _READ_METHODS: Final = frozenset(
-    {"explain", "get", "group", "group_members", "list", "new_ids", "queues", "states", "steps", "streamed", "wait"}
-)
+    {"explain", "get", "group", "group_members", "list", "new_ids", "queues", "states", "steps", "streamed", "task_values", "wait"}
+)  # fmt: skip
 _INPUTS_UNAVAILABLE: Final = (
     "the results that the task receives from other tasks could not be read. They are too large, are no longer stored, "
     "or belong to a queue that the API key may not see"
