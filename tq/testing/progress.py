@@ -17,13 +17,17 @@ from tq.worker.durable.writer import Row, WriteCallback, WriteResult
 
 Drive = Callable[[float | None, Callable[[], bool]], object]
 """Advances the simulation for at most that many seconds, or until the condition holds."""
+RemainingTime = Callable[[], int | None]
+"""Returns the milliseconds until the test's call of ``advance`` should return, or None outside such a call."""
 Post = Callable[[Callable[[], None]], None]
 
 
 class DrivingChannel:
     """A ``def`` handler's channel to the broker. Each request runs the simulation until its response has arrived."""
 
-    def __init__(self, channel: Channel, drive: Drive, drive_alone: Drive) -> None:
+    def __init__(
+        self, context: Context, channel: Channel, drive: Drive, drive_alone: Drive, remaining_ms: RemainingTime
+    ) -> None:
         """Wrap the worker's real ``channel``. ``drive(None, condition)`` runs the simulation until the condition holds.
 
         ``drive_alone`` does the same without starting other ``def`` handlers. The methods that wait for no response
@@ -34,10 +38,19 @@ class DrivingChannel:
         self._channel = channel
         self._drive = drive
         self._drive_alone = drive_alone
+        self._context = context
+        self._remaining_ms = remaining_ms
 
     @property
     def suspend_after_ms(self) -> int:
-        return self._channel.suspend_after_ms
+        """The worker's setting, shortened so that a waiting task is suspended by the end of ``advance``.
+
+        The handler runs in the test's thread, so ``advance`` cannot return while the handler is waiting.
+        """
+        remaining_ms, step_log = self._remaining_ms(), self._context.step_log
+        if remaining_ms is None or step_log is None:
+            return self._channel.suspend_after_ms
+        return min(self._channel.suspend_after_ms, step_log.waits.idle_ms + remaining_ms)
 
     @property
     def supports_steps(self) -> bool:

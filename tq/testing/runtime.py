@@ -155,7 +155,9 @@ class SimRuntime(SimCluster):
             self._sleep_in_handler,
             self.errors,
             self._release_control,
+            lambda: None if self._advance_end_ms is None else max(0, self._advance_end_ms - self.now_ms),
         )
+        self._advance_end_ms: int | None = None
         self._test_deadlines_ms: dict[int, int] = {}  # By thread: how far the test asked to advance time.
         # By thread: how many `def` handlers were nested when the innermost one began to sleep.
         self._handler_depths_at_sleep: dict[int, int] = {}
@@ -226,6 +228,14 @@ class SimRuntime(SimCluster):
             super()._serve(host)
 
     # ---- driving ------------------------------------------------------------------------------------------
+
+    def advance(self, seconds: float) -> None:
+        """Run the simulation for this many virtual seconds. Waiting ``def`` handlers are suspended by then."""
+        enclosing_end_ms, self._advance_end_ms = self._advance_end_ms, self.now_ms + round(seconds * 1000)
+        try:
+            self.drive_until(lambda: False, self._advance_end_ms)
+        finally:
+            self._advance_end_ms = enclosing_end_ms
 
     def drive(self, is_done: Callable[[], bool], seconds: float | None) -> bool:
         """Run the simulation until ``is_done`` or for this many virtual seconds, and return whether it is done."""

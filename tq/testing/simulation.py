@@ -265,6 +265,9 @@ class Simulation:
     def advance(self, seconds: float) -> None:
         """Advance the virtual clock, and run everything that becomes due in that time.
 
+        A ``def`` task runs in the caller's thread, so the clock can advance further until that task has returned or
+        has been suspended. A durable wait is suspended promptly, but a plain task's ``handle.result()`` is not.
+
         Args:
             seconds: The number of virtual seconds to advance.
 
@@ -273,7 +276,7 @@ class Simulation:
         """
         if not isinstance(seconds, (int, float)) or not 0 <= seconds < 1e10:
             raise InvalidRequest.of("seconds", seconds, "must be a number, 0 or more")
-        self._runtime.drive(lambda: False, seconds)
+        self._runtime.advance(seconds)
 
     def run_until_idle(self, timeout: float = IDLE_TIMEOUT_S) -> None:
         """Run the simulation until no task is running or ready for a worker. Tasks scheduled for later keep waiting.

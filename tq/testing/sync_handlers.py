@@ -11,7 +11,7 @@ import attrs
 from tq.errors import WaitTimeout
 from tq.protocol.outcomes import AttemptOutcome
 from tq.runtime.asyncio_loop import without_running_loop
-from tq.testing.progress import Drive, DrivingChannel
+from tq.testing.progress import Drive, DrivingChannel, RemainingTime
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, LimitsMissing
@@ -66,7 +66,12 @@ class SyncHandlers:
     """The executor for ``def`` handlers in a simulation."""
 
     def __init__(
-        self, drive: Drive, idle: Drive, errors: Any, let_other_threads_run: Callable[[], AbstractContextManager[None]]
+        self,
+        drive: Drive,
+        idle: Drive,
+        errors: Any,
+        let_other_threads_run: Callable[[], AbstractContextManager[None]],
+        remaining_ms: RemainingTime,
     ) -> None:
         """Create the executor.
 
@@ -75,11 +80,13 @@ class SyncHandlers:
             idle: Advances the simulation while a handler sleeps.
             errors: Receives ``(task ID, exception)`` for each exception that a handler raises.
             let_other_threads_run: A context manager that lets other threads use the simulation while user code runs.
+            remaining_ms: Returns how much further the test has asked to advance the clock.
         """
         self.queued: list[QueuedAttempt] = []
         self._let_other_threads_run = let_other_threads_run
         self._drive = drive
         self._idle = idle
+        self._remaining_ms = remaining_ms
         self._errors = errors
         self._stack: list[HandlerFrame] = []
         self._lone_waits = 0  # The number of waits during which no further handler may start.
@@ -140,7 +147,9 @@ class SyncHandlers:
         attempt.context.use_cancel_event(VirtualEvent(self._idle))
         for context in [each.context for each in (attempt, *attempt.items)]:
             if context.channel is not None:  # A request to the broker must run the simulation until it is answered.
-                context.channel = DrivingChannel(context.channel, self._drive, self._drive_alone)
+                context.channel = DrivingChannel(
+                    context, context.channel, self._drive, self._drive_alone, self._remaining_ms
+                )
         # While a handler waits, the simulation can start another handler on the same stack. ``_stack`` tracks these
         # nested handlers, and ``run_in_new_branch`` keeps each from inheriting the step state of the outer one.
         frame = HandlerFrame(attempt, thread_id)

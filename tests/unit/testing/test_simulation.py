@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
-from tq import App, Client, InvalidRequest, InvalidState, Retry, WaitTimeout
+from tq import App, Client, InvalidRequest, InvalidState, Retry, WaitTimeout, sleep, step
 from tq.errors import ConfigError
 from tq.testing import cluster, memory_broker
 from tq.testing.simulation import START
@@ -219,3 +219,25 @@ def test_id_may_be_reused_after_the_deduplication_window() -> None:
         broker.client.cancel(id)
         broker.advance(72 * HOUR)
         assert broker.client.submit("echo", id=id).outcome == "created"
+
+
+@pytest.mark.parametrize("wait", ["child", "sleep", "limit"])
+def test_advance_suspends_waiting_def_tasks_instead_of_overshooting(wait: str) -> None:
+    mine = App()
+    child = mine.task(name="child")(lambda: None)
+    call = step(name="call", limits=[mine.limit("api", rate="1/900ms burst 1")])(lambda: None)
+    waits = {"child": lambda: child.options(delay=3).task().result(), "sleep": lambda: sleep(3), "limit": call}
+
+    @mine.durable_task
+    def parent() -> None:
+        waits[wait]()
+
+    with memory_broker() as broker:
+        broker.run(mine)
+        handles = [parent.submit() for _ in range(6)]
+        for seconds in (0.5, 0.7, 2):
+            start = broker.now
+            broker.advance(seconds)
+            assert (broker.now - start).total_seconds() == seconds
+        broker.run_until_done()
+        assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 6
