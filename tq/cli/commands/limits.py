@@ -10,6 +10,7 @@ from tq.cli import times
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, has_no_subcommand, reports_errors
 from tq.cli.console import echo_line, print_message
 from tq.cli.output import render
+from tq.util.shell_quote import command
 
 STATE_COLUMNS = ("value", "source", "used", "running", "waiting", "resumes_at", "opens_at")
 LIMIT_COLUMNS = ("name", "kind", *STATE_COLUMNS)
@@ -78,7 +79,7 @@ def set_(
     if limit is not None and key is None and limit.declared is None and not limit.waiting and not limit.running:
         print_message(
             f"no worker has declared limit {name!r}, and no task is using it. If the name is misspelled, delete the "
-            f"limit with `tq limits unset {name}`"
+            f"limit with `{command('tq limits unset {}', name)}`"
         )
 
 

@@ -115,7 +115,7 @@ def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None) -> s
     if definition is not None and definition.kind != kind:
         raise Conflict(
             f"limit {name!r} is a {definition.kind} limit and cannot become a {kind} limit. Use another name, or stop "
-            f"the workers that declare it and run `tq limits unset {name}`",
+            "the workers that declare it and delete it with `tq limits unset`",
             detail={"name": name, "kind": definition.kind},
         )
     return str(value)
