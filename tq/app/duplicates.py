@@ -15,7 +15,7 @@ hash key that all clients share, and it would not match the tasks of older clien
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Never, Protocol, TypeVar
+from typing import Any, Never, Protocol, TypeVar
 
 import attrs
 
@@ -27,16 +27,14 @@ from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded, is_randomized
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
-from tq.client.operations.groups import PARTS_RESULT
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
-from tq.model.enums import RUN_HEADER, VARIABLE_PAYLOAD_HEADER
+from tq.model.enums import PART_PAYLOAD, PART_RESULT, RUN_HEADER, VARIABLE_PAYLOAD_HEADER
 from tq.worker.context import CURRENT
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
 Send = Callable[[list[TaskSpec]], Effects[list[Submitted]]]
 """Submits tasks, and returns their outcomes followed by those of any groups. It may raise ``BatchRefused``."""
 
@@ -125,7 +123,7 @@ def complete_promise(
         id = promise.id if isinstance(promise, TaskSpec) else promise
         assert id is not None  # The spec of a promise has the ID that is derived from its key.
         try:
-            task: TaskInfo = yield client_call(app, Client.get, id, parts=PARTS_RESULT, linearizable=True)
+            task: TaskInfo = yield client_call(app, Client.get, id, parts=PART_RESULT, linearizable=True)
             if task.state != "completed" or task.result is None:
                 raise
             content_type, data = task.result_content_type or "", task.result
@@ -147,7 +145,7 @@ def _resolve(
         return None
     task: TaskInfo | None = None
     try:
-        task = yield client_call(app, Client.get, id, parts=PARTS_PAYLOAD, linearizable=True)
+        task = yield client_call(app, Client.get, id, parts=PART_PAYLOAD, linearizable=True)
     except PermissionDenied:
         pass
     except NotFound as error:

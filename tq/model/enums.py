@@ -210,6 +210,13 @@ MISFIRES: Final = ("once", "skip", "all")
 OVERLAPS: Final = ("skip", "queue", "cancel", "allow")
 """The policies for a run that is due while the previous run is unfinished."""
 
+# The bits of ``parts``, which select the large fields that a read returns with a task.
+NO_PARTS: Final = 0
+PART_PAYLOAD: Final = 1
+PART_RESULT: Final = 2
+PART_HISTORY: Final = 4
+PART_INPUTS: Final = 8  # The broker adds this part, because it depends on the queues that the caller may see.
+
 STATE_NAMES: Final = enum_names(State)
 PURGED: Final = "purged"
 """A pseudo-state for a group member that has been purged."""

@@ -24,6 +24,8 @@ from tq.model.enums import (
     FOLLOW,
     HOOK_HEADER,
     LIMITED,
+    PART_HISTORY,
+    PART_RESULT,
     RUN_AGAIN_HEADER,
     STEP_HEADER,
     SUBMIT_OUTCOMES,
@@ -309,7 +311,7 @@ class HistoryRecorder:
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
         for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
             try:
-                task = queries.get_task(txn, bytes.fromhex(id), queries.PART_RESULT | queries.PART_HISTORY)
+                task = queries.get_task(txn, bytes.fromhex(id), PART_RESULT | PART_HISTORY)
             except NotFound as missing:
                 if missing.detail.get("purged") or start < retention_start:
                     excluded.add(id)

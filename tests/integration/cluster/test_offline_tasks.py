@@ -12,7 +12,7 @@ from tq import Client
 from tq.broker.offline import read_tasks
 from tq.client.specs import TaskSpec
 from tq.errors import ConfigError
-from tq.statemachine.views.task_view import PART_PAYLOAD
+from tq.model.enums import PART_PAYLOAD
 
 
 def test_tasks_are_read_without_modifying_the_directory(sandbox: Sandbox) -> None:

@@ -16,7 +16,7 @@ from tq.broker.broker import Broker
 from tq.broker.core.connection import Connection
 from tq.config import Config, LeasesSection
 from tq.errors import NotFound, SessionLost
-from tq.model.enums import Outcome, ReportOutcome, State, SubmitOutcome
+from tq.model.enums import PART_HISTORY, PART_RESULT, Outcome, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode, parse
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, RejectedRequest
@@ -139,7 +139,7 @@ class SimHost:
     def task(self, id: bytes) -> dict[str, Any] | None:
         """Return a task as a user sees it, or None if it does not exist."""
         try:
-            return queries.get_task(self.store.txn, id, queries.PART_RESULT | queries.PART_HISTORY)
+            return queries.get_task(self.store.txn, id, PART_RESULT | PART_HISTORY)
         except NotFound:
             return None
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal
 from tests.unit.broker.rig import cron_task
-from tq.model.enums import CRON_TIME_HEADER
+from tq.model.enums import CRON_TIME_HEADER, PART_PAYLOAD
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 from tq.statemachine.schedules import crons
@@ -25,7 +25,7 @@ def times(cluster: SimCluster) -> list[int]:
     tasks, cursor = queries.list_tasks(txn, {}, 1_000, None, oldest_first=True)
     assert cursor is None
     ids = [task["id"] for task in tasks]
-    return [int(queries.get_task(txn, id, queries.PART_PAYLOAD)["headers"][CRON_TIME_HEADER]) for id in ids]
+    return [int(queries.get_task(txn, id, PART_PAYLOAD)["headers"][CRON_TIME_HEADER]) for id in ids]
 
 
 @pytest.mark.parametrize("seed", [1, 2])

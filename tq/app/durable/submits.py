@@ -40,6 +40,7 @@ from tq.client.specs import After, TaskSpec
 from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model import step_record
+from tq.model.enums import PART_PAYLOAD
 from tq.worker.attempts.own_group import AttemptRef
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import is_cancellation
@@ -334,7 +335,7 @@ def _was_submitted_before(
 
 def _has_same_call(app: AppInterface, id: TaskId, call: TaskCall) -> Effects[bool]:
     """Return whether the existing task ``id`` has the type and the arguments of ``call``."""
-    task = yield client_call(app, Client.get, id, parts=duplicates.PARTS_PAYLOAD)
+    task = yield client_call(app, Client.get, id, parts=PART_PAYLOAD)
     return duplicates.has_same_call(task, call)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.sources import retry_during_outages
@@ -20,8 +19,7 @@ from tq.app.effects import Effects, client_call
 from tq.app.interfaces import AppInterface
 from tq.client.sync_client import Client
 from tq.model import step_record
-
-PARTS_HISTORY: Final = 4  # The bit in `parts=` that requests a task's attempt history.
+from tq.model.enums import PART_HISTORY
 
 
 def resume_deadline(operation: DurableOperation, app: AppInterface, timeout_ms: int | None) -> Effects[int | None]:
@@ -48,7 +46,7 @@ def start_wait(operation: DurableOperation, ids: Sequence[bytes], timeout_ms: in
 
 def has_failed_since(operation: DurableOperation, app: AppInterface, since_ms: int) -> Effects[bool]:
     """Return whether an attempt of the task that runs ``operation`` has failed at or after the time ``since_ms``."""
-    task = yield client_call(app, Client.get, operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
+    task = yield client_call(app, Client.get, operation.step_log.context.id, parts=PART_HISTORY, linearizable=True)
     return any(
         round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"
     )

@@ -32,7 +32,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.queue_summary import QueueSummaryCache
 from tq.errors import BrokerUnavailable, NotLeader, PayloadTooLarge
 from tq.model import cbor
-from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, PART_INPUTS
 from tq.model.task_spec import parse
 from tq.model.views import TaskView, ViewT
 from tq.protocol import messages as m
@@ -40,7 +40,7 @@ from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import queries
 from tq.statemachine.views.listing import list_visible_tasks
-from tq.statemachine.views.task_view import PART_INPUTS, view_bytes
+from tq.statemachine.views.task_view import view_bytes
 
 CRONS_PER_CHUNK: Final = 50
 CRONS_SCANNED_MAX: Final = 1_000

@@ -25,6 +25,7 @@ from tq.cli.options import filters
 from tq.cli.output import groups, render, steps, values
 from tq.cli.output.watch import IDLE_CHECK_S, fetch_and_print, follow_events
 from tq.errors import BrokerUnavailable, NotFound, NotLeader
+from tq.model.enums import PART_RESULT
 from tq.model.task_options import DISPLAYED_FIELDS
 from tq.model.views import AttemptError
 
@@ -374,8 +375,6 @@ def _fetch_tasks(client: Any, fields: dict[str, Any], limit: int, cursor: bytes 
 PAGE_MAX = 1_000
 ERRORS_MAX = 1_000
 """The maximum number of rows to fetch an error for. Each one costs a request."""
-PART_RESULT = 2
-"""The ``parts`` flag that selects a task's result and last error."""
 
 
 def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:

@@ -20,10 +20,9 @@ from tq.client.operations.submits import SubmitOperations, check_spec, decode_su
 from tq.client.specs import TaskSpec
 from tq.client.validation import check_integer, check_list, check_text, duration_ms
 from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.model.enums import PART_RESULT
 from tq.model.views import GroupView
 from tq.protocol import messages as m
-
-PARTS_RESULT = 2
 
 
 @attrs.frozen
@@ -250,7 +249,7 @@ class GroupOperations(SubmitOperations):
         self,
         id: TaskId,
         *,
-        parts: int = PARTS_RESULT,
+        parts: int = PART_RESULT,
         limit: int = 100,
         cursor: bytes | None = None,
         min_index: int = 0,

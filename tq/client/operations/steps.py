@@ -14,6 +14,7 @@ from tq.client.models import Submitted, state_name
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import as_bytes, check_text
 from tq.errors import InvalidRequest, NotFound
+from tq.model.enums import PART_INPUTS, PART_PAYLOAD
 from tq.model.exported_history import NO_INPUTS, ExportedHistory
 from tq.model.step_record import Kind, StepRecord, decode, rows_finished_before
 from tq.protocol import messages as m
@@ -21,8 +22,6 @@ from tq.protocol import messages as m
 T = TypeVar("T")
 ListOf = list
 CURSOR_BYTES_MAX = 4
-PART_PAYLOAD = 1
-PART_INPUTS = 8
 
 
 @attrs.frozen

@@ -50,14 +50,12 @@ from tq.errors import (
     Unsupported,
     WaitTimeout,
 )
-from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_PAYLOAD, PART_RESULT
 from tq.model.task_spec import JSON
 from tq.protocol import messages as m
 
-PARTS_ALL = 7
-PARTS_PAYLOAD = 1
-PARTS_OUTCOME = 6  # The result and the history.
-PARTS_RESULT = 2
+PARTS_ALL = PART_PAYLOAD | PART_RESULT | PART_HISTORY
+PARTS_OUTCOME = PART_RESULT | PART_HISTORY
 LIST_RESERVE_MS = 5_000  # The part of a page's timeout that is reserved for its last request.
 ListOf = list
 
@@ -122,11 +120,11 @@ class Operations(
             reply = yield from read(parts)
         except PayloadTooLarge:
             # The payload and the result may each fill most of a message. A task with a result no longer changes.
-            reply = yield from read(parts & ~PARTS_PAYLOAD)
-            if parts & PARTS_PAYLOAD:
-                reply.task["payload"] = (yield from read(PARTS_PAYLOAD)).task["payload"]
+            reply = yield from read(parts & ~PART_PAYLOAD)
+            if parts & PART_PAYLOAD:
+                reply.task["payload"] = (yield from read(PART_PAYLOAD)).task["payload"]
         info = decode.task_info(reply.task, reply.index)
-        return (yield from self._with_celery_result(info, timeout)) if info.celery and parts & PARTS_RESULT else info
+        return (yield from self._with_celery_result(info, timeout)) if info.celery and parts & PART_RESULT else info
 
     def _with_celery_result(self, info: TaskInfo, timeout: float | None) -> Operation[TaskInfo]:
         """Return ``info`` with the result and state that Celery stored for the task.

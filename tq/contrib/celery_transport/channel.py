@@ -25,6 +25,7 @@ from tq.contrib.celery_transport.queues import DECLARED_QUEUES, TRANSIENT_QUEUE,
 from tq.contrib.celery_transport.revoke import revoke_waiting
 from tq.contrib.celery_transport.worker_hooks import find_worker, list_runnable_types, stop_tasks
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
+from tq.model.enums import PART_PAYLOAD
 
 if TYPE_CHECKING:
     from tq.contrib.celery_transport.transport import Transport
@@ -34,8 +35,6 @@ AMQP_QUEUE_DECLARE: Final = (50, 10)  # The class and method numbers that identi
 CANCEL_PAGE: Final = 1_000
 CONTROL_EXCHANGE_SUFFIX: Final = ".pidbox"
 """The suffix of the exchanges for Celery's remote control."""
-PART_PAYLOAD: Final = 1
-"""The ``parts`` flag that selects a task's payload."""
 PROPERTIES: Final = {
     "app_id", "body_encoding", "cluster_id", "content_encoding", "content_type", "correlation_id", "delivery_info", "delivery_mode",
     "delivery_tag", "expiration", "message_id", "priority", "reply_to", "timestamp", "type", "user_id",

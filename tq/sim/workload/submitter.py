@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tq.errors import from_wire
-from tq.model.enums import State
+from tq.model.enums import NO_PARTS, State
 from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option, Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
@@ -21,7 +21,6 @@ from tq.sim.workload.shared import (
 PRIORITIES = (50, 150, 150, 220)
 RETRY = Retry(4, 100, 2_000, 1_000, 200)
 IN_FLIGHT_MAX = 8
-NO_PARTS = 0  # Requests a task without its payload, result and history
 RATE = "40/s"
 FIRST_LIMIT_FIELD = FIELD_OF[Option.ORDER_KEY]  # The index of the first limit field in a Spec
 _NO_LIMITS = Spec(b"", "", b"")[FIRST_LIMIT_FIELD:]

@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from tq import limits
 from tq.model import step_record
-from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Reason, State
+from tq.model.enums import FINAL_STATES, PART_HISTORY, PROMISE_HEADERS, Reason, State
 from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES
@@ -29,7 +29,7 @@ from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.explain_pending import describe_limit_wait, describe_pause, explain_pending
 from tq.statemachine.views.failures import find_last_error
 from tq.statemachine.views.group_view import explain_group
-from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
+from tq.statemachine.views.task_view import queue_and_type, task_view
 from tq.statemachine.workflows import dependency_edges, group
 from tq.store import keys
 from tq.store.tables import Table

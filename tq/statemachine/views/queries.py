@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
 from tq.model import cbor
-from tq.model.enums import STATE_NAMES, State
+from tq.model.enums import PART_HISTORY, STATE_NAMES, State
 from tq.model.positions import GRANT_SPEC
 from tq.model.task_spec import Spec, parse, parse_each
 from tq.model.views import QueueView, TaskView
@@ -30,9 +30,6 @@ from tq.statemachine.views.filters import Filter
 from tq.statemachine.views.group_view import group_members as group_members
 from tq.statemachine.views.group_view import group_view
 from tq.statemachine.views.listing import list_tasks as list_tasks
-from tq.statemachine.views.task_view import PART_HISTORY as PART_HISTORY
-from tq.statemachine.views.task_view import PART_PAYLOAD as PART_PAYLOAD
-from tq.statemachine.views.task_view import PART_RESULT as PART_RESULT
 from tq.statemachine.views.task_view import TASK_FIELDS as TASK_FIELDS
 from tq.statemachine.views.task_view import task_view
 from tq.statemachine.workflows import dependency_edges, group, parent_results

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
+from tq.model.enums import FINAL_STATES, PART_HISTORY, PART_PAYLOAD, PART_RESULT, SUSPENDED_REASONS, Reason, State
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import ON_NAMES, opaque_options, parse
 from tq.model.views import AttemptView, BasicTaskFields, RequestedTaskFields, TaskView
@@ -23,11 +23,6 @@ from tq.statemachine.workflows import edge_rows
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-
-PART_PAYLOAD: Final = 1
-PART_RESULT: Final = 2
-PART_HISTORY: Final = 4
-PART_INPUTS: Final = 8  # The broker adds this part, because it depends on the queues that the caller may see.
 
 EDGE_WEIGHT_BYTES: Final = 512
 """A dependency is short, but checking that the caller may see it takes about as long as sending this many bytes."""

@@ -16,10 +16,11 @@ from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo, StepPager
 from tq.client.task_records import RunningStep
 from tq.errors import NotFound, Unsupported
+from tq.model.enums import PART_RESULT
 from tq.util.time_format import format_rough_duration
 from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import String
-from tq.web.api.tasks import PART_RESULT, Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
+from tq.web.api.tasks import Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import gather
 from tq.web.request_context import RequestContext
 from tq.web.svg.timeline import Row, Span, SpanKind, Timeline, build_timeline

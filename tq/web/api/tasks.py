@@ -72,10 +72,6 @@ Wait = Annotated[float, Number(0, limits.WAIT_MS_MAX / 1000)]
 SCAN_TIMEOUT_S: Final = 1.0
 """How long a list request searches for matching tasks, and how long a request waits for a task's progress."""
 HEADERS_MAX: Final = 64
-NO_PARTS: Final = 0
-"""The ``parts`` value that fetches a task without its payload, result and attempts."""
-PART_RESULT: Final = 2
-"""The ``parts`` flag that selects a task's result and last error."""
 
 # ---- submit ------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from tq.auth.permissions import names_of
 from tq.client.models import Job, TaskInfo
 from tq.client.operations.durable_tasks import Resolved
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated
+from tq.model.enums import NO_PARTS
 from tq.model.task_spec import JSON
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import quote as shell_quote
@@ -172,7 +173,7 @@ async def run_action(page: PageRequest) -> Response:
 async def complete_promise(page: PageRequest) -> Response:
     """Complete a promise with the result that the user entered in its form."""
     client = page.context.client
-    promise: TaskInfo = await client.get(page.request.path_params["id"], parts=tasks.NO_PARTS)
+    promise: TaskInfo = await client.get(page.request.path_params["id"], parts=NO_PARTS)
     back = f"/tasks/{promise.id}"
     try:
         result = promise_form.parse_form(

@@ -13,9 +13,9 @@ import anyio
 
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
-from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, NO_PARTS, PART_RESULT, STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
-from tq.web.api.tasks import NO_PARTS, PART_RESULT, decode_cursor, encode_cursor, translate_cursor_errors
+from tq.web.api.tasks import decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import graph, timeline

@@ -12,6 +12,7 @@ import attrs
 from tq.client.async_client import AsyncClient
 from tq.client.models import Changed, TaskInfo
 from tq.errors import InvalidRequest, NotFound
+from tq.model.enums import NO_PARTS
 from tq.util.quantities import pluralize
 from tq.web.api import tasks
 from tq.web.overview import gather
@@ -94,7 +95,7 @@ async def load_preview(client: AsyncClient, action: SelectionAction, ids: Sequen
 
     async def fetch(id: str) -> TaskInfo | None:
         try:
-            return await client.get(id, parts=tasks.NO_PARTS)
+            return await client.get(id, parts=NO_PARTS)
         except NotFound:  # The task was purged, or belongs to a queue that the API key may not see.
             return None
 

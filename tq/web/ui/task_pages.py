@@ -14,6 +14,7 @@ from tq.client.filters import Filters
 from tq.client.models import TaskInfo
 from tq.errors import NotFound
 from tq.model import legacy_text
+from tq.model.enums import PART_RESULT
 from tq.model.explain_facts import ExplainFacts
 from tq.observability.diagnostics import build_group_filter
 from tq.web.api import jobs, steps, tasks
@@ -204,7 +205,7 @@ async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> li
 
     async def add_error(task: TaskInfo) -> TaskInfo:
         try:
-            return attrs.evolve(task, error=(await context.client.get(task.id, parts=tasks.PART_RESULT)).error)
+            return attrs.evolve(task, error=(await context.client.get(task.id, parts=PART_RESULT)).error)
         except NotFound:  # The task was purged after it was listed.
             return task
 

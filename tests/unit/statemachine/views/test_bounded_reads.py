@@ -6,14 +6,13 @@ from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.broker.leader.services.incremental import next_job_step
-from tq.model.enums import JOB_CANCEL, JOB_PURGE
+from tq.model.enums import JOB_CANCEL, JOB_PURGE, PART_HISTORY, PART_RESULT
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
 from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
 from tq.statemachine.views.listing import list_visible_tasks
-from tq.statemachine.views.task_view import PART_HISTORY, PART_RESULT
 
 GROUP = b"g" * 16
 NEEDLE = {"payload": "needle"}

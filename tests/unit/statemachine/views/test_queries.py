@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import NotFound
-from tq.model.enums import Outcome, State
+from tq.model.enums import PART_HISTORY, PART_PAYLOAD, PART_RESULT, Outcome, State
 from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.blockers.workers import Workers
@@ -51,9 +51,9 @@ def test_task_view_has_all_fields_and_requested_parts() -> None:
     for n in range(9):
         assert set(d.view(n, 7)) == set(queries.TASK_FIELDS)
     bare = set(d.view(4, 0))
-    assert set(d.view(4, queries.PART_PAYLOAD)) - bare == {"payload"}
-    assert set(d.view(4, queries.PART_RESULT)) - bare == {"result", "result_content_type", "error"}
-    assert set(d.view(4, queries.PART_HISTORY)) - bare == {"error", "history", "history_dropped"}
+    assert set(d.view(4, PART_PAYLOAD)) - bare == {"payload"}
+    assert set(d.view(4, PART_RESULT)) - bare == {"result", "result_content_type", "error"}
+    assert set(d.view(4, PART_HISTORY)) - bare == {"error", "history", "history_dropped"}
     with pytest.raises(NotFound):
         d.view(99)
 
