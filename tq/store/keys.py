@@ -132,7 +132,6 @@ def after(key: bytes) -> bytes:
 READY: Final = struct.Struct(">IIBQI")
 READY_PAIR: Final = struct.Struct(">II")
 READY_POSITION: Final = struct.Struct(">BQI")
-pack_ready = READY.pack
 # The two halves of a READY key, which READY_PAIR and READY_POSITION pack.
 READY_KEY_LANE: Final = slice(READY_PAIR.size)
 READY_KEY_POSITION: Final = slice(READY_PAIR.size, None)
@@ -418,6 +417,10 @@ def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"")
 # These parse the keys of `limit_head`, `limit_elsewhere` and `subqueue`, which all end with a READY key.
 WAITING_LANE: Final = slice(-READY.size, -READY_POSITION.size)
 WAITING_POSITION: Final = slice(-READY_POSITION.size, None)
+WAITING_BEFORE_POSITION: Final = slice(-READY_POSITION.size)
+WAITING_BEFORE_ARRIVAL: Final = slice(-POSITION.size)
+HEAD_VALUE_ID: Final = slice(16)
+HEAD_VALUE_MARK: Final = slice(16, None)  # Empty unless the task is in READY.
 
 
 def limit_holder(limit: bytes, id: bytes = b"") -> bytes:

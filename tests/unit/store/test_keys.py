@@ -18,10 +18,10 @@ ID = st.binary(min_size=16, max_size=16)
 
 @given(st.lists(st.tuples(U32, U32, U8, U64, U32), min_size=2, max_size=2))
 def test_ready_keys_sort_by_queue_type_priority_and_age(places: list[tuple[int, int, int, int, int]]) -> None:
-    by_bytes = sorted(places, key=lambda place: k.pack_ready(*place))
+    by_bytes = sorted(places, key=lambda place: k.READY.pack(*place))
     assert by_bytes == sorted(places)
     queue, type_, *place = places[0]
-    assert k.pack_ready(*places[0]) == k.READY_PAIR.pack(queue, type_) + k.READY_POSITION.pack(*place)
+    assert k.READY.pack(*places[0]) == k.READY_PAIR.pack(queue, type_) + k.READY_POSITION.pack(*place)
 
 
 @given(st.lists(st.tuples(U8, U64, ID), min_size=2, max_size=2))
@@ -104,7 +104,7 @@ def test_out_of_range_numbers_are_rejected() -> None:
 
 def test_all_fixed_keys_fit_the_store() -> None:
     for packed in (
-        k.pack_ready(0, 0, 0, 0, 0), k.timer(0, 0, bytes(16)), k.pack_ended(0, 0, bytes(16)), k.history(bytes(16), 0),
+        k.READY.pack(0, 0, 0, 0, 0), k.timer(0, 0, bytes(16)), k.pack_ended(0, 0, bytes(16)), k.history(bytes(16), 0),
         k.unique(bytes(20), bytes(16)), k.LOG_TIME, k.CLUSTER, k.SETTINGS,
     ):  # fmt: skip
         assert 0 < len(packed) <= KEY_BYTES_MAX

@@ -82,8 +82,7 @@ def _read_first_task(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple
     if row is None:
         return []
     key, id = row
-    # The due time in the header of a pending task is the time at which it became pending.
-    since_ms = int(keys.U64.unpack_from(ctx.txn.get(Table.TASKS, id) or b"", t.DUE_OFFSET)[0])
+    since_ms = t.due_ms_of(ctx.txn.get(Table.TASKS, id) or b"")
     return [(key[keys.READY_KEY_LANE_AND_PRIORITY], (since_ms, key[keys.READY_KEY_ARRIVAL], row))]
 
 

@@ -49,7 +49,7 @@ def gather(txn: ReadTxn, start_key: bytes, rule: BatchRule) -> Batch:
         if count and (count >= size_max or total_bytes + size_bytes > limits.GRANT_BYTES_MAX):
             return Batch(rows[:count], rule, _ALREADY, total_bytes)
         total_bytes += size_bytes
-        due_times.append(keys.U64.unpack_from(raw, t.DUE_OFFSET)[0])
+        due_times.append(t.due_ms_of(raw))
     is_complete = len(rows) == rule.size or size_max < rule.size
     return Batch(rows, rule, _ALREADY if is_complete else min(due_times, default=0) + rule.wait_ms, total_bytes)
 

@@ -47,12 +47,10 @@ class OldestBlocked:
         if self._best_id is not None:
             ids.append(self._best_id)
         headers = txn.get_many(Table.TASKS, ids)
-        best = min(
-            [Waiting(_pending_since_ms(raw), id) for id, raw in headers.items() if _is_blocked(raw)], default=None
-        )
+        best = min([Waiting(t.due_ms_of(raw), id) for id, raw in headers.items() if _is_blocked(raw)], default=None)
         self._best_id = None if best is None else best.id
         first_tasks = txn.get_many(Table.TASKS, [id for line in lines for id in _first_tasks(txn, line, keys_max)])
-        candidates = [Waiting(_pending_since_ms(raw), id) for id, raw in first_tasks.items()]
+        candidates = [Waiting(t.due_ms_of(raw), id) for id, raw in first_tasks.items()]
         return min(candidates if best is None else [best, *candidates], default=None)
 
     def _next_heads(self, txn: ReadTxn, prefix: bytes, keys_max: int) -> list[bytes]:
@@ -76,10 +74,6 @@ class OldestBlocked:
         if txn.scan(Table.KEYS, start, stop, 1):
             self._cursors[prefix] = start
         return ids
-
-
-def _pending_since_ms(header: bytes) -> int:
-    return int(keys.U64.unpack_from(header, t.DUE_OFFSET)[0])
 
 
 def _is_blocked(header: bytes) -> bool:

@@ -125,4 +125,4 @@ def first_heads(txn: ReadTxn, prefix: bytes) -> Iterator[tuple[int, int, bytes]]
         key = row[0]
         queue, lane = keys.READY_PAIR.unpack(key[keys.WAITING_LANE])
         yield queue, lane, key[keys.WAITING_POSITION]
-        start = keys.prefix_end(key[: keys.WAITING_LANE.stop]) or b""
+        start = keys.prefix_end(key[keys.WAITING_BEFORE_POSITION]) or b""

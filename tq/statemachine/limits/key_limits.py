@@ -667,8 +667,10 @@ def _read_heads(ctx: ApplyContext, limit: Limit, lane_key: bytes) -> list[tuple[
     """Return ``(position, task ID, is claimable)`` for a limit's first VISIBLE_HEADS_MAX heads in a lane."""
     prefix = keys.limit_head(limit.id, lane_key)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
-    # A value is the 16-byte task ID, followed by a marker byte if the task is in READY.
-    return [(key[keys.WAITING_POSITION], value[:16], len(value) > 16) for key, value in rows]
+    return [
+        (key[keys.WAITING_POSITION], value[keys.HEAD_VALUE_ID], bool(value[keys.HEAD_VALUE_MARK]))
+        for key, value in rows
+    ]
 
 
 def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:

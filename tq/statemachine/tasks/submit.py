@@ -86,7 +86,6 @@ _DEFAULT_OPTIONS: Final = _significant_options(Spec(b"", "", b""))
 _TTL_DEFAULT: Final = limits.RESULT_TTL_MS_DEFAULT
 _RETRY_DEFAULT: Final = Retry()
 _HEADER_PARTS: Final = struct.Struct(f">{FRONT_BYTES - 4}sI{HEADER_BYTES - FRONT_BYTES - 4}sI")
-_POSITION: Final = struct.Struct(">QI")
 CYCLE_IDS_SHOWN: Final = 10  # The number of IDs shown in the error for a cycle.
 _SPEC_MARGIN_BYTES: Final = limits.MIB  # More than any encoding of a spec needs in addition to its payload.
 _SMALL_SPEC_BYTES_MAX: Final = 16 * limits.KIB
@@ -188,7 +187,7 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
     headers: list[bytes] = []
     ready_keys: list[bytes] = []
     index, ordinal = ctx.index, ctx.ordinal
-    join, pack_position = _HEADER_PARTS.pack, _POSITION.pack
+    join, pack_position = _HEADER_PARTS.pack, keys.POSITION.pack
     start = 0
     for kind, run in groupby(kinds):
         count = len(list(run))

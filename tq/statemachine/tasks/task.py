@@ -534,6 +534,23 @@ def with_state_value(raw: bytes, value: int) -> bytes:
     return raw[:STATE_VALUE_OFFSET] + value.to_bytes(8) + raw[STATE_VALUE_OFFSET + 8 :]
 
 
+def due_ms_of(raw: bytes) -> int:
+    """Read ``Task.due_ms`` from a packed header. For a pending task, that is when it became pending."""
+    return int.from_bytes(raw[DUE_OFFSET : DUE_OFFSET + 8])
+
+
+def flags_of(raw: bytes) -> int:
+    return int.from_bytes(raw[FLAGS_OFFSET : FLAGS_OFFSET + 2])
+
+
+def queue_of(raw: bytes) -> int:
+    return int.from_bytes(raw[QUEUE_OFFSET : QUEUE_OFFSET + 4])
+
+
+def type_of(raw: bytes) -> int:
+    return int.from_bytes(raw[TYPE_OFFSET : TYPE_OFFSET + 4])
+
+
 def state_of(raw: bytes) -> State:
     return _STATES[raw[STATE_OFFSET]]
 

@@ -166,7 +166,7 @@ def _oldest_pending_ms(txn: ReadTxn, gates: Gates, id: bytes, lanes: list[GatedL
             if row is None:
                 break
             key, value = row
-            header = txn.get(Table.TASKS, value[:16]) or b""
-            times.append(int(keys.U64.unpack_from(header, t.DUE_OFFSET)[0]))
-            start = keys.prefix_end(key[: -keys.POSITION.size]) or b""
+            header = txn.get(Table.TASKS, value[keys.HEAD_VALUE_ID]) or b""
+            times.append(t.due_ms_of(header))
+            start = keys.prefix_end(key[keys.WAITING_BEFORE_ARRIVAL]) or b""
     return min(times, default=None)

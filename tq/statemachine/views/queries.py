@@ -96,7 +96,7 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
     if raw is None:
         found_group = group.read(txn, id)
         return None if found_group is None else found_group.queues
-    return [find_name(txn, keys.KIND_QUEUE, keys.U32.unpack_from(raw, t.QUEUE_OFFSET)[0])]
+    return [find_name(txn, keys.KIND_QUEUE, t.queue_of(raw))]
 
 
 def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
@@ -232,9 +232,7 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
         raw = txn.get(Table.TASKS, id)
         assert raw is not None, f"leased task {id.hex()} is missing from the store"
         grace_ms = None
-        # Read only the flags (bytes 2 and 3), to avoid unpacking every task. If the task is being cancelled,
-        # ``state_value`` is the end of its grace period.
-        if int.from_bytes(raw[2:4], "big") & t.CANCELLING:
+        if t.flags_of(raw) & t.CANCELLING:  # ``state_value`` is then the end of the grace period.
             grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
         yield key[keys.HELD_SESSION], id, keys.unpack_u64(value), grace_ms
 
@@ -356,10 +354,8 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
     key, id = row
     raw = txn.get(Table.TASKS, id)
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
-    type_ = keys.U32.unpack_from(raw, t.TYPE_OFFSET)[0]
     same_priority_prefix = key[keys.READY_KEY_LANE_AND_PRIORITY]
-    # A pending task's `due_ms` is when it became ready. Reading only that field avoids unpacking the task.
-    return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(same_priority_prefix)
+    return t.due_ms_of(raw), t.type_of(raw), keys.prefix_end(same_priority_prefix)
 
 
 _NO_TASKS: Final = dict.fromkeys((*STATE_NAMES, "asleep"), 0)
