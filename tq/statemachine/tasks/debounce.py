@@ -18,6 +18,7 @@ Rows in KEYS:
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from tq.model.enums import FINAL_STATES
 from tq.model.task_spec import Spec, parse
@@ -27,34 +28,34 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
+_TASK_ID: Final = slice(16)
+_FIRST_SUBMIT_MS: Final = slice(16, 24)
+_CHAIN: Final = slice(24, None)  # Empty until the first task is replaced.
+_REPLACED_COUNT: Final = slice(16, None)
+
 
 def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
     """Return the time at which a new debounced task may start.
 
     That is normally one debounce delay from now. If a maximum wait is set, it is no later than that long after the
-    first submission with this debounce key. Bytes 16 to 24 of the key's row hold the time of that submission.
+    first submission with this debounce key.
     """
     assert spec.debounce is not None
     _key, wait_ms, at_most_ms = spec.debounce
     due = now_ms + wait_ms
     row = txn.get(Table.KEYS, _debounce_key(spec))
-    return min(due, (keys.unpack_u64(row[16:24]) if row else now_ms) + at_most_ms) if at_most_ms else due
+    return min(due, (keys.unpack_u64(row[_FIRST_SUBMIT_MS]) if row else now_ms) + at_most_ms) if at_most_ms else due
 
 
 def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
-    """Make a new task the holder of its debounce key. Return the ID of the previous holder, which it replaces, or None.
-
-    The key's row has three fields: the holder's ID (16 bytes), the time of the first submission (8 bytes), and the ID
-    of the first task. That last ID (``chain``) names the whole series of tasks that have replaced each other.
-    """
+    """Make a new task the holder of its debounce key. Return the ID of the holder that it replaces, or None."""
     txn, row = ctx.txn, ctx.txn.get(Table.KEYS, _debounce_key(spec))
     if row is None:
         txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(ctx.time_ms))
         return None
-    previous, first_submit_time = row[:16], row[16:24]
-    chain = row[24:] or previous  # The third field is absent until the first task is replaced.
+    previous, first_submit_time = row[_TASK_ID], row[_FIRST_SUBMIT_MS]
+    chain = row[_CHAIN] or previous
     txn.put(Table.KEYS, _debounce_key(spec), spec.id + first_submit_time + chain)
-    # Link the replaced task to the series, and the series to the new task, so that the replacement can be found.
     txn.put(Table.KEYS, keys.replaced(previous), chain)
     _update_chain(txn, chain, spec.id, change=1)
     return previous
@@ -65,23 +66,19 @@ def release_key(ctx: ApplyContext, task: Task) -> None:
     spec = parse(ctx.txn.get(Table.SPECS, task.id) or b"")
     if spec.debounce is not None:
         row = ctx.txn.get(Table.KEYS, _debounce_key(spec))
-        # The key's row starts with the ID of the task that holds it, which may already be a newer task.
-        if row is not None and row[:16] == task.id:
+        # A newer task may already hold the key.
+        if row is not None and row[_TASK_ID] == task.id:
             ctx.txn.delete(Table.KEYS, _debounce_key(spec))
 
 
 def find_replacement(txn: ReadTxn, id: bytes) -> bytes:
     """Return the ID of the task's latest replacement, or ``id`` if it was not replaced."""
-    # Tasks that replaced each other form a series (chain). A replaced task stores the ID of that series.
     chain = txn.get(Table.KEYS, keys.replaced(id))
     return id if chain is None else _latest_task(txn, chain)
 
 
 def find_replacements(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Map each of these tasks that debouncing replaced to its latest replacement.
-
-    Tasks that replaced each other form a *chain*. A replaced task points to its chain, which points to its latest task.
-    """
+    """Map each of these tasks that debouncing replaced to its latest replacement."""
     chains = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
     return {key[keys.REPLACED_ID]: _latest_task(txn, chain) for key, chain in chains.items()}
 
@@ -94,11 +91,7 @@ def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
 
 
 def leave_chain(txn: Txn, id: bytes) -> None:
-    """Delete the link from a debounced task to the task that replaced it, because the old task is retried or purged.
-
-    Tasks that replaced each other form a *chain*, which is identified by the ID of its first task. The chain's count of
-    replaced tasks is decremented.
-    """
+    """Remove a replaced task from its chain, because the task is retried or purged."""
     chain = txn.get(Table.KEYS, keys.replaced(id))
     assert chain is not None, f"task {id.hex()} is marked as replaced but has no replacement"
     txn.delete(Table.KEYS, keys.replaced(id))
@@ -106,28 +99,18 @@ def leave_chain(txn: Txn, id: bytes) -> None:
 
 
 def _latest_task(txn: ReadTxn, chain: bytes) -> bytes:
-    """Return the ID of the newest in a series of debounced tasks, given the ID of the first."""
     latest_id, _replaced_count = _read_chain(txn, chain)
     return latest_id
 
 
 def _read_chain(txn: ReadTxn, chain: bytes) -> tuple[bytes, int]:
-    """Return ``(newest task ID, count of replaced tasks)`` for a series of debounced tasks that replaced each other.
-
-    ``chain`` is the ID of the first task in the series. The count includes only the replaced tasks that still exist.
-    The stored row is the 16-byte ID followed by the count. Without a row, the result is ``(b"", 0)``.
-    """
+    """Return ``(latest task ID, count of replaced tasks)`` for a chain, or ``(b"", 0)`` if it has no row."""
     row = txn.get(Table.KEYS, keys.successor(chain))
-    return (b"", 0) if row is None else (row[:16], keys.unpack_u64(row[16:]))
+    return (b"", 0) if row is None else (row[_TASK_ID], keys.unpack_u64(row[_REPLACED_COUNT]))
 
 
 def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
-    """Update the row that describes a series of debounced tasks that replaced each other.
-
-    ``chain`` is the ID of the first task in the series, and ``last`` is the ID of the newest. Replaced tasks use the
-    row to find the newest task, so the row counts them and is deleted when none remains. ``change`` is added to that
-    count.
-    """
+    """Set a chain's latest task, and add ``change`` to its count of replaced tasks. Delete the row at 0."""
     _previous_last, count = _read_chain(txn, chain)
     count += change
     if count:

@@ -5,17 +5,22 @@ A key's row contains the task ID and the expiry time. Expiry is decided by log t
 
 from __future__ import annotations
 
+from typing import Final
+
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
+_HOLDER_ID: Final = slice(16)
+_UNTIL_MS: Final = slice(16, None)
+
 
 def find_holder(txn: ReadTxn, key: str, now_ms: int) -> bytes | None:
-    """Return the ID of the task that holds a unique key, or None. A row is a 16-byte task ID and an expiry time."""
+    """Return the ID of the task that holds a unique key, or None."""
     row = txn.get(Table.KEYS, keys.unique_ttl(_key_id(key)))
-    return None if row is None or keys.unpack_u64(row[16:]) <= now_ms else row[:16]
+    return None if row is None or keys.unpack_u64(row[_UNTIL_MS]) <= now_ms else row[_HOLDER_ID]
 
 
 def hold(ctx: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
@@ -31,8 +36,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     The reservation is kept if another task has reserved the key again since the timer was set.
     """
     row = ctx.txn.get(Table.KEYS, keys.unique_ttl(id))
-    # The expiry time follows the 16-byte task ID. It is in the future if another task has taken the key.
-    if row is not None and keys.unpack_u64(row[16:]) <= ctx.time_ms:
+    if row is not None and keys.unpack_u64(row[_UNTIL_MS]) <= ctx.time_ms:
         ctx.txn.delete(Table.KEYS, keys.unique_ttl(id))
 
 
