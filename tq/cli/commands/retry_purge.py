@@ -7,9 +7,9 @@ are newer than that count.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -37,6 +37,10 @@ from tq.cli.output.changes import print_results
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.enums import PURGED
 from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.models import Job
+    from tq.client.sync_client import Client
 
 PAST_TENSE = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
 MEMBERS_PAGE_SIZE = 1_000
@@ -135,14 +139,26 @@ class BulkCommand:
     task_adjective = "finished"
     """Describes the tasks that the action applies to, for the confirmation prompt."""
 
-    def __init__(self, context: typer.Context, output: Format, client: Any, action: str, **action_options: Any) -> None:
-        """Prepare ``action``, which is the prefix of the client's ``*_many`` and ``*_where`` methods."""
+    def __init__(
+        self,
+        context: typer.Context,
+        output: Format,
+        client: Client,
+        action: Literal["retry", "purge", "cancel"],
+        **action_options: Any,
+    ) -> None:
         self.context = context
         self.env = get_env(context)
         self.output = output
         self.client = client
         self.action = action
         self.action_options = action_options
+        methods: dict[str, tuple[Callable[..., Any], Callable[..., Job]]] = {
+            "retry": (client.retry_many, client.retry_where),
+            "purge": (client.purge_many, client.purge_where),
+            "cancel": (client.cancel_many, client.cancel_where),
+        }
+        self._apply_many, self._apply_where = methods[action]
 
     def run(
         self,
@@ -197,8 +213,7 @@ class BulkCommand:
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Apply the action to each ID and print the resulting states."""
-        method = getattr(self.client, f"{self.action}_many")
-        print_results(self.env, self.output, method(ids, **self.action_options))
+        print_results(self.env, self.output, self._apply_many(ids, **self.action_options))
 
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
@@ -219,9 +234,8 @@ class BulkCommand:
         as_of = counted_at if as_of is None else as_of
         if as_of is not None:
             filter_arguments["as_of"] = as_of
-        method = getattr(self.client, f"{self.action}_where")
         with _JobProgress(PAST_TENSE[self.action], self.env) as progress:
-            job = method(limit=limit, progress=progress, **self.action_options, **filter_arguments)
+            job = self._apply_where(limit=limit, progress=progress, **self.action_options, **filter_arguments)
         self.print_outcome(task_filter, job)
 
     def preview_ids(self, ids: list[str]) -> None:
