@@ -37,12 +37,8 @@ from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
 from tq.verdicts import Fatal
 from tq.worker.attempts.charges import charges_of
-from tq.worker.attempts.inputs import (
-    INPUT_STATE,
-    Inputs,
-    afetch_all_inputs,
-    fetch_all_inputs,
-)
+from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
+from tq.worker.attempts.inputs import INPUT_STATE, Inputs
 from tq.worker.attempts.outcomes import Continuation, Delegation, LimitsMissing, Result
 from tq.worker.context import Context
 from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches

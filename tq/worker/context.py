@@ -25,7 +25,7 @@ from tq.worker.attempts.old_names import Channel, Teller
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
 from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
-from tq.worker.durable.branches import CURRENT_STEP
+from tq.worker.durable.branches import CURRENT_CONTEXT, CURRENT_STEP
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import cluster_too_old
 from tq.worker.handlers import PermanenceCheck
@@ -331,7 +331,7 @@ def _validate_progress_number(field: str, value: Any) -> float:
     return value  # type: ignore[no-any-return]
 
 
-CURRENT: Final[ContextVar[Context]] = ContextVar("tq_current")
+CURRENT: Final[ContextVar[Context]] = CURRENT_CONTEXT
 """The context of the running attempt. Only the executors set it, around each handler."""
 
 

@@ -34,7 +34,7 @@ from tq.worker.core import (
     WorkerCore,
     WorkerState,
 )
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.session.connection import Connection, connect
 from tq.worker.session.dns import CachingResolver
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT

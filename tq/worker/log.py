@@ -1,16 +1,10 @@
-"""The worker's own log, and the lines that tasks add to it.
-
-The application may configure structlog for its own lines. The worker's lines keep their original configuration.
-"""
+"""Labels, limits and captures the lines that tasks log, and logs warnings about tasks."""
 
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from typing import Any
-
-import structlog
 
 from tq.model.enums import FAIL
 from tq.observability import log_bridge, log_setup
@@ -21,16 +15,15 @@ from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.outcomes import MISMATCHED
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.writer import NeedsUpgrade
+from tq.worker.logger import get_log
 
-LOGGER_NAME = "tq.worker"
 STEP_NAMES_MAX = 10
 _CLOCK = RealClock()
 
 
 class _State:
-    """The pinned logger, and the function that mirrors captured lines to shared memory."""
+    """The function that mirrors captured lines to shared memory."""
 
-    log: Any = None
     mirror: Callable[[int, str, int], None] | None = None
 
 
@@ -187,18 +180,6 @@ def warn_missing_capability(capability: Capability, reason: str) -> None:
     )
 
 
-def warn_cannot_suspend(context: Context) -> None:
-    """Warn that a waiting durable task keeps its slot, because it waits inside a timeout such as ``asyncio.timeout``.
-
-    A suspended task resumes by replaying its function, which would restart that timeout.
-    """
-    get_log().warning(
-        "task cannot be suspended inside an event loop timeout",
-        **_task_fields(context),
-        hint="the task occupies its slot while it waits. Pass the timeout to the wait, as in `.aresult(timeout=...)`.",
-    )
-
-
 def report_dropped_lines(context: Context, count: int = 0) -> None:
     """Log how many of a task's log lines were dropped because it exceeded the log rate limit, if any were.
 
@@ -214,22 +195,3 @@ def report_dropped_lines(context: Context, count: int = 0) -> None:
         contextvars.Context().run(
             log, "task exceeded the log rate limit, lines dropped", **_task_fields(context), left_out=count
         )
-
-
-def get_log() -> Any:
-    """Return the worker's own logger.
-
-    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
-    """
-    return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
-
-
-@contextmanager
-def pinned_logger() -> Iterator[None]:
-    """Pin the worker's logger to the current structlog configuration, so that the application cannot change it."""
-    # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
-    _State.log = structlog.get_logger(LOGGER_NAME).bind()
-    try:
-        yield
-    finally:
-        _State.log = None

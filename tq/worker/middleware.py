@@ -169,7 +169,7 @@ def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | N
             try:
                 variables.copy().run(observer.failed_outside, failure, saw_error=saw_error)
             except Exception:  # noqa: BLE001 - reporting an error must not stop the worker
-                from tq.worker.log import get_log  # needs structlog, which tq-client does not install
+                from tq.worker.logger import get_log  # needs structlog, which tq-client does not install
 
                 get_log().exception("could not report a failed attempt", middleware=type(observer).__name__)
 

@@ -42,7 +42,7 @@ import attrs
 
 from tq.errors import ConfigError, ResourceFailed
 from tq.worker.handlers import Handler, Handlers
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 Factory = Callable[..., Any]
 Location = Literal["process", "child", "trio", "asyncio"]

@@ -28,7 +28,8 @@ from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
 from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.log import configure_logging, get_log, pinned_logger, warn_missing_capability
+from tq.worker.log import configure_logging, warn_missing_capability
+from tq.worker.logger import get_log, pinned_logger
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.settings import WorkerSettings

@@ -57,7 +57,7 @@ from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop, describe_blocker
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.process_state import exits, forks, telemetry
 from tq.worker.process_state.restore import WorkerProcessState

@@ -22,6 +22,7 @@ import threading, traceback
 import structlog
 from tests.unit.worker.jobs import create_context
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.logger import pinned_logger
 from tq.worker import log as worker_log
 from tq.worker.attempts import log_capture
 from tq.worker.context import CURRENT
@@ -76,7 +77,7 @@ for request in iter(sys.stdin.readline, ""):
     try:
         worker_log.configure_logging("info", format_)
         log, slog, context = logging.getLogger("shop"), structlog.get_logger(), create_context()
-        with worker_log.pinned_logger():
+        with pinned_logger():
             exec(setup)
             CURRENT.set(context)
             exec(task)

@@ -20,18 +20,8 @@ from tq.app.workflows.nodes import GROUP_MARKERS, SKIP_FAILED_MARKER
 from tq.app.workflows.result_conversion import MemberResult, ResultConverter, iter_member_results
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
-from tq.worker.attempts.inputs import (
-    INPUT_ID,
-    INPUT_PARAMETER,
-    INPUT_STATE,
-    GroupAssembler,
-    Inputs,
-    Rows,
-    afetch_all_inputs,
-    aiter_pages,
-    fetch_all_inputs,
-    iter_pages,
-)
+from tq.worker.attempts.input_pages import afetch_all_inputs, aiter_pages, fetch_all_inputs, iter_pages
+from tq.worker.attempts.inputs import INPUT_ID, INPUT_PARAMETER, INPUT_STATE, GroupAssembler, Inputs, Rows
 from tq.worker.context import Context
 
 

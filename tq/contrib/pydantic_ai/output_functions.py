@@ -89,7 +89,7 @@ class _OutputToolset(ExternalToolset[Any]):
             )
             if self._is_durable:
                 raise StepFailed(message) from error
-            from tq.worker.log import get_log  # Submit-only installations lack structlog.
+            from tq.worker.logger import get_log  # Submit-only installations lack structlog.
 
             get_log().warning("output function will run again on replay", step=name, hint=message)
             # The caller stores the result only if the function started no durable operation. Report one, so that it

@@ -235,6 +235,6 @@ def charges_of(context: Context) -> AttemptCharges:
 
 
 def warn(context: Context, event: str, **fields: object) -> None:
-    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+    from tq.worker.logger import get_log  # Submit-only installations lack structlog.
 
     get_log().warning(event, task_id=context.id, type=context.type, **fields)

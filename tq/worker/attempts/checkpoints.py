@@ -18,10 +18,10 @@ from tq.protocol.outcomes import check_checkpoint
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event
 from tq.verdicts import Stopped
+from tq.worker.attempts.inputs import Page
 from tq.worker.process_state import forks
 
 if TYPE_CHECKING:
-    from tq.worker.attempts.inputs import Page
     from tq.worker.context import Context
 
 POLL_S: Final = 0.01

@@ -52,6 +52,6 @@ def warn_unreadable_value(context: Context, name: str, error: Exception) -> None
 
 
 def _get_log() -> Any:
-    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+    from tq.worker.logger import get_log  # Submit-only installations lack structlog.
 
     return get_log()

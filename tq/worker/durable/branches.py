@@ -39,6 +39,8 @@ from tq.runtime.frames import current_frames
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.verdicts import Stopped, parts_of
 
+CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("tq_current")
+"""``tq.worker.context.CURRENT``, for the modules below ``Context``, which only compare its value by identity."""
 PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
 CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)

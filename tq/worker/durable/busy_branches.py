@@ -10,16 +10,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Container, Iterable, Iterator
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.runtime.asyncio_tasks import TASK_VARIABLES, awaited_futures, task_variables
 from tq.runtime.coroutine_stacks import coroutine_frames, is_joining
 from tq.runtime.frames import current_frames, module_of
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.durable.loops import attempt_context_of
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
 
 _INVOKING_MODULE: Final = "tq.worker.executors.invoke"
 _LIBRARIES: Final = ("tq.", "trio.", "asyncio.", "anyio.")
@@ -30,7 +27,7 @@ Pydantic AI starts some branches directly on ``asyncio.Event.wait``, so they hav
 """
 
 
-def find_busy_branch(context: Context, waiting: Container[object], ignored_modules: tuple[str, ...] = ()) -> str | None:
+def find_busy_branch(context: object, waiting: Container[object], ignored_modules: tuple[str, ...] = ()) -> str | None:
     """Return the name of a function in which part of a durable task is still working, or None if every part is waiting.
 
     Suspending the task would interrupt that work. The parts, or *branches*, are the trio or asyncio tasks that run the
@@ -74,7 +71,7 @@ def user_frames(frames: list[FrameType]) -> list[FrameType]:
     return [frame for frame in frames if not module_of(frame).startswith(_LIBRARIES)]
 
 
-def trio_branches(context: Context) -> Iterator[Any]:
+def trio_branches(context: object) -> Iterator[Any]:
     """Return the trio tasks that run this attempt's function: the outermost one and all of its descendants."""
     root = current_loop_task()
     while root.parent_nursery is not None and attempt_context_of(root.parent_nursery.parent_task.context) is context:
@@ -91,7 +88,7 @@ def with_descendants(tasks: Iterable[Any]) -> Iterator[Any]:
         remaining += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
 
 
-def _asyncio_branches(context: Context) -> Iterator[Any]:
+def _asyncio_branches(context: object) -> Iterator[Any]:
     """Yield the current asyncio task, and every task whose context variables show that it belongs to this attempt."""
     yield current_loop_task()
     for task in sys.modules["asyncio"].all_tasks():

@@ -17,11 +17,10 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-import attrs
-
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.attempts.outcomes import Continuation
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL, PendingError, create_stop_error, waiting_asyncio_tasks
+from tq.worker.durable.continue_request import ContinueRequest
 from tq.worker.durable.flush import await_until
 from tq.worker.durable.mistakes import warn_cut_off, warn_late_signal
 
@@ -40,30 +39,6 @@ class ContinueAsNew(BaseException):
     def __init__(self, continuation: Continuation) -> None:
         super().__init__("the task continues as new")
         self.continuation = continuation
-
-
-@attrs.define
-class ContinueRequest:
-    """The first call of ``continue_as_new`` in a run.
-
-    Attributes:
-        passed_ids: The IDs that occur in the new arguments.
-        is_from_branch: Whether the caller was not the function's own thread or coroutine.
-        earlier_errors: The step errors and cancellations that were pending at the time of the call.
-        has_cancelled_function: Whether tq has cancelled the function's asyncio task because of the call.
-        has_function_ended: Whether the task function has ended.
-        cut_off_wait: The name of a durable wait in which a branch was cancelled while it was handling a signal.
-        signals_held_until_ms: The worker's time until which signals are held back. The first such signal sets it.
-    """
-
-    continuation: Continuation
-    passed_ids: set[bytes]
-    is_from_branch: bool
-    earlier_errors: set[PendingError]
-    has_cancelled_function: bool = False
-    has_function_ended: bool = False
-    cut_off_wait: str | None = None
-    signals_held_until_ms: int | None = None
 
 
 def current_branch_id() -> object:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakSet
 
 from tq.runtime.asyncio_timers import Timer, list_timers, track_timers
@@ -19,9 +19,6 @@ from tq.runtime.trio_scopes import enclosing_timeouts
 from tq.util.event_loop import current_loop_library
 from tq.worker.durable.busy_branches import trio_branches, user_frames, with_descendants
 from tq.worker.durable.loops import attempt_context_of
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
 
 # The places where `async def` handlers run. A wait in a thread searches them for a timeout around that thread.
 _handler_loops: Final[WeakSet[Any]] = WeakSet()
@@ -46,7 +43,7 @@ def has_scope_deadline() -> bool:
     return scopes is not None and bool(scopes.current_effective_deadline() < math.inf)
 
 
-def has_loop_timeout(context: Context) -> bool:
+def has_loop_timeout(context: object) -> bool:
     """Return whether any branch of this attempt's function has an active timeout outside its steps.
 
     If the running loop's timers cannot be listed, the result is True. That is safe, because it only prevents the task
@@ -73,7 +70,7 @@ def _may_be_timeout(timer: Timer) -> bool:
     return not timer.is_sleep() and not timer.is_housekeeping()
 
 
-def _has_trio_timeout(tasks: Iterable[Any], context: Context) -> bool:
+def _has_trio_timeout(tasks: Iterable[Any], context: object) -> bool:
     for task in tasks:
         if attempt_context_of(task.context) is context and (scopes := enclosing_timeouts(task)):
             frames = coroutine_frames(task.coro)

@@ -11,14 +11,11 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import Context as Variables
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from tq.runtime.asyncio_loop import ready_variables, running_loop, shows_ready_callbacks
 from tq.util.event_loop import current_loop_library
-from tq.worker.durable.branches import CURRENT_STEP
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
+from tq.worker.durable.branches import CURRENT_CONTEXT, CURRENT_STEP
 
 BUSY_TURNS_MAX: Final = 100  # A branch that never blocks delays each delivery by this many turns.
 OPAQUE_TURNS: Final = 10
@@ -61,7 +58,7 @@ class Loop(Protocol):
         """Cancel the timer that ``set_timer`` set, and stop tracking the function's coroutines."""
 
 
-def open_loop(context: Context) -> Loop:
+def open_loop(context: object) -> Loop:
     """Return the running event loop, as seen by the run with this context."""
     return _TrioLoop(context) if current_loop_library() == "trio" else _AsyncioLoop(context)
 
@@ -72,12 +69,7 @@ def attempt_context_of(variables: Variables) -> object:
     Return None if the coroutine is inside a step's body. A replay does not run that body, so it must not count as part
     of the task function.
     """
-    return variables.get(_current_variable()) if variables.get(CURRENT_STEP) is None else None
-
-
-def _current_variable() -> Any:
-    """Return the context variable that holds the running attempt's ``Context``."""
-    return sys.modules["tq.worker.context"].CURRENT  # An import would be circular.
+    return variables.get(CURRENT_CONTEXT) if variables.get(CURRENT_STEP) is None else None
 
 
 async def shielded(event: Event) -> None:
@@ -101,12 +93,11 @@ async def shielded(event: Event) -> None:
 class _AsyncioLoop:
     """Detects on asyncio when none of a task function's coroutines is ready to run."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: object) -> None:
         self._asyncio: Any = sys.modules["asyncio"]
         self._loop = self._asyncio.get_running_loop()
         self._shows_ready = shows_ready_callbacks(self._loop)
         self._context = context
-        self._current = _current_variable()  # The context variable that holds the running attempt's `Context`.
         # This object's callbacks run with empty context variables, so they are not mistaken for the task's own.
         self._variables = Variables()
         self._timer: Any = None  # The handle of the timer that `set_timer` set.
@@ -118,11 +109,11 @@ class _AsyncioLoop:
         """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
         if not self._shows_ready:
             return False
-        current_variable, context = self._current, self._context
+        context = self._context
         for variables in ready_variables(self._loop):
             # A callback's context variables show which attempt it belongs to. Callbacks inside a step's body are
             # ignored, because a replay does not run that body.
-            if variables.get(current_variable) is context and variables.get(CURRENT_STEP) is None:
+            if variables.get(CURRENT_CONTEXT) is context and variables.get(CURRENT_STEP) is None:
                 return False
         return True
 
@@ -190,11 +181,10 @@ _trio_threads: Final = threading.local()  # Its `ready` is the instrument of the
 class _TrioLoop:
     """Detects on trio when none of a task function's coroutines is ready to run."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: object) -> None:
         self._trio: Any = sys.modules["trio"]
         self._token = self._trio.lowlevel.current_trio_token()
         self._context = context
-        self._current = _current_variable()  # The context variable that holds the running attempt's `Context`.
         self._instrument: _ReadyTasks | None = None  # Tracks which trio tasks are ready. It is installed on first use.
         self._timer: Any = None  # The cancel scope of the timer that `set_timer` set.
 
@@ -209,7 +199,7 @@ class _TrioLoop:
         task = self._trio.lowlevel.current_task()
         parent = task.parent_nursery.parent_task
         # If the parent task belongs to the same attempt, the function opened the nursery in which the caller runs.
-        return not task.child_nurseries and parent.context.get(self._current) is not self._context
+        return not task.child_nurseries and parent.context.get(CURRENT_CONTEXT) is not self._context
 
     def create_event(self) -> Event:
         event: Event = self._trio.Event()

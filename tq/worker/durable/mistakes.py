@@ -70,7 +70,22 @@ def warn_history_nearly_full(context: Context, size: HistorySize) -> None:
     _warn(context, "step history is nearly full", percent_full=size.percent_full, **size._asdict(), hint=hint)
 
 
+def warn_cannot_suspend(context: Context) -> None:
+    """Warn that a waiting durable task keeps its slot, because it waits inside a timeout such as ``asyncio.timeout``.
+
+    A suspended task resumes by replaying its function, which would restart that timeout.
+    """
+    from tq.worker.logger import get_log  # Submit-only installations lack structlog.
+
+    get_log().warning(
+        "task cannot be suspended inside an event loop timeout",
+        id=context.id,
+        type=context.type,
+        hint="the task occupies its slot while it waits. Pass the timeout to the wait, as in `.aresult(timeout=...)`.",
+    )
+
+
 def _warn(context: Context, event: str, **fields: object) -> None:
-    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+    from tq.worker.logger import get_log  # Submit-only installations lack structlog.
 
     get_log().warning(event, task_id=context.id, type=context.type, **fields)

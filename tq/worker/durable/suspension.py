@@ -26,7 +26,7 @@ from tq.verdicts import parts_of
 from tq.worker.durable.busy_branches import AGENT_MODULES, can_find_branches, find_busy_branch, is_handler_thread
 from tq.worker.durable.limit_lines import LimitLines
 from tq.worker.durable.loop_timers import has_loop_timeout
-from tq.worker.durable.mistakes import warn_interrupted_branch
+from tq.worker.durable.mistakes import warn_cannot_suspend, warn_interrupted_branch
 
 if TYPE_CHECKING:
     from tq.worker.attempts.state import Channel
@@ -244,8 +244,6 @@ class WaitTracker:
         # A suspended task resumes by replaying its function. That would restart the timeout, which might never expire.
         if any(wait.has_loop_timeout for wait in self._active) or has_loop_timeout(context):
             if not self._is_warned and self.idle_ms >= CANNOT_SUSPEND_WARNING_MS:
-                from tq.worker.log import warn_cannot_suspend  # Submit-only installations lack structlog.
-
                 self._is_warned = True
                 warn_cannot_suspend(context)
             return False

@@ -39,7 +39,7 @@ from tq.worker.attempts.open_steps import StepTrackingPool
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
 from tq.worker.durable.loop_timers import track_timeouts
 from tq.worker.executors.invoke import ainvoke
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 from tq.worker.resources import Factory, create_async_resources
 

@@ -50,7 +50,8 @@ from tq.worker.executors.invoke import invoke
 from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import lead_new_group
 from tq.worker.handlers import Handler, Handlers, load
-from tq.worker.log import configure_logging, mirror_to, pinned_logger, warn_missing_capability
+from tq.worker.log import configure_logging, mirror_to, warn_missing_capability
+from tq.worker.logger import pinned_logger
 from tq.worker.middleware import prepare_handlers
 from tq.worker.process_state import forks, telemetry
 from tq.worker.process_state.leak_check import has_too_many_leaks

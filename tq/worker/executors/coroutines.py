@@ -37,7 +37,7 @@ from tq.worker.durable.branches import enter_function
 from tq.worker.durable.loop_timers import track_trio_timeouts
 from tq.worker.executors.invoke import ainvoke
 from tq.worker.handlers import Handler
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 TIME_SLICE_S: Final = 0.005
 LEAK_CHECKS: Final = 3

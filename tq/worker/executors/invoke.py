@@ -21,7 +21,7 @@ from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.charges import charges_of
-from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
+from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, outcome_of_error, outcome_of_result
 from tq.worker.context import CURRENT, Context, is_last_attempt
 from tq.worker.durable.flush import afinish_run, aload_history, finish_run, load_history

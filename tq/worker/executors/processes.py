@@ -54,7 +54,8 @@ from tq.worker.executors.forked_process import ForkedProcess
 from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import end_group, signal_group
 from tq.worker.executors.recycling import RecyclingBudget, RecyclingLimits
-from tq.worker.log import get_log, report_dropped_lines
+from tq.worker.log import report_dropped_lines
+from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 from tq.worker.process_state.restore import ProcessState
 from tq.worker.process_state.usage import rss_bytes

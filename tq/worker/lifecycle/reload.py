@@ -23,7 +23,7 @@ from typing import Final, NoReturn
 from tq.errors import ConfigError, ResourceFailed, TqError
 from tq.system import RealClock
 from tq.worker.lifecycle.import_errors import skip_loader_frames
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 POLL_S: Final = 0.5
 _NOW_MS: Final = RealClock().wall_ms

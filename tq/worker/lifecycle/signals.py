@@ -18,7 +18,7 @@ from typing import Any, Final, Self
 
 from tq.worker.lifecycle.time_limit import ACTION_TIMEOUT_S, run_with_time_limit
 from tq.worker.lifecycle.watchdog import user_code_location
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.process_state import telemetry
 from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 

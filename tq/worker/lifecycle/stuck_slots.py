@@ -13,7 +13,7 @@ from typing import Final
 from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 STUCK_RESTART_MS: Final = 30_000
 BLOCKED_WARNING_MS: Final = 10_000

@@ -35,7 +35,7 @@ from tq.worker.executors import invoke
 from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 POLL_S: Final = 0.25
 POLL_MS_MAX: Final = 1_000  # At most this much of the time between two polls counts as blocked.

@@ -23,7 +23,7 @@ from typing import Final
 
 from tq import portability
 from tq.errors import ConfigError
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 PREFIX: Final = "tq-worker-metrics-"

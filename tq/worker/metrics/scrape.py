@@ -9,7 +9,7 @@ from typing import Any, Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric, Summary
 from prometheus_client.samples import Sample
 
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 
 STORED_IN_FILES: Final = (Counter, Gauge, Histogram, Summary)
 

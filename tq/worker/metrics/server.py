@@ -19,7 +19,7 @@ from prometheus_client import REGISTRY, MetricsHandler
 
 from tq.protocol.addresses import format_address
 from tq.worker.lifecycle.health import WorkerHealth
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
 from tq.worker.metrics.process_files import ProcessFiles
 from tq.worker.metrics.scrape import Scrape

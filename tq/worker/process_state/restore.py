@@ -29,7 +29,7 @@ from functools import partial
 from typing import Any, Final
 
 from tq import portability
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 from tq.worker.process_state.green_threads import describe_green_patches
 from tq.worker.process_state.rlimits import ChildLimits, SavedLimits

@@ -46,7 +46,7 @@ from tq.protocol.peer import (
     to_request_id,
 )
 from tq.system import Clock, Random
-from tq.worker.log import get_log
+from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 from tq.worker.session.dns import CachingResolver
 

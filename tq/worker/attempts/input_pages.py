@@ -1,0 +1,64 @@
+"""Fetches the results that a task receives from its dependencies.
+
+The first page arrives with the task. The worker fetches the rest through the same channel as checkpoints
+(``checkpoints.py``), either before the handler starts or, if the handler reads page by page, while it is running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+
+from tq.errors import StaleFence
+from tq.worker.attempts.checkpoints import afetch_page, fetch_page
+from tq.worker.attempts.inputs import Page, Rows
+from tq.worker.context import Context
+
+
+def iter_pages(context: Context) -> Iterator[Rows]:
+    """Yield all pages of dependency results, starting from the first. Fetched pages are not kept in memory."""
+    inputs = context.inputs
+    assert inputs is not None, "the task receives no results from dependencies"
+    yield inputs.rows
+    cursor = inputs.cursor
+    while cursor is not None:
+        rows, cursor = _require_rows(fetch_page(context, cursor), context)
+        yield rows
+
+
+async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
+    """Yield all pages of dependency results without blocking the event loop. Fetched pages are not kept in memory."""
+    inputs = context.inputs
+    assert inputs is not None, "the task receives no results from dependencies"
+    yield inputs.rows
+    cursor = inputs.cursor
+    while cursor is not None:
+        rows, cursor = _require_rows(await afetch_page(context, cursor), context)
+        yield rows
+
+
+def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
+    """Return the rows and the cursor of a fetched page of dependency results.
+
+    The broker sends None instead of rows if the attempt that asked for them has ended. ``StaleFence`` is then raised.
+    """
+    rows, cursor = page
+    if rows is None:
+        raise StaleFence(
+            f"cannot fetch the results of the dependencies of task {context.id}: this attempt has ended",
+            detail={"id": context.id},
+        )
+    return rows, cursor
+
+
+def fetch_all_inputs(context: Context) -> None:
+    """Fetch the remaining dependency results. Called before the handler starts."""
+    inputs = context.inputs
+    if inputs is not None and inputs.cursor is not None:
+        inputs.set_all_rows([row for rows in iter_pages(context) for row in rows])
+
+
+async def afetch_all_inputs(context: Context) -> None:
+    """Fetch the dependency results that did not arrive with the task, without blocking the event loop."""
+    inputs = context.inputs
+    if inputs is not None and inputs.cursor is not None:
+        inputs.set_all_rows([row async for rows in aiter_pages(context) for row in rows])

@@ -1,0 +1,37 @@
+"""The worker's own logger.
+
+The application may configure structlog for its own lines. The worker's lines keep their original configuration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import structlog
+
+LOGGER_NAME = "tq.worker"
+
+
+class _State:
+    log: Any = None
+
+
+def get_log() -> Any:
+    """Return the worker's own logger.
+
+    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
+    """
+    return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
+
+
+@contextmanager
+def pinned_logger() -> Iterator[None]:
+    """Pin the worker's logger to the current structlog configuration, so that the application cannot change it."""
+    # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
+    _State.log = structlog.get_logger(LOGGER_NAME).bind()
+    try:
+        yield
+    finally:
+        _State.log = None
