@@ -11,8 +11,9 @@ import attrs
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
 from tq.model import named_limits
-from tq.worker.attempts.charges import charges_of, warn
+from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT
+from tq.worker.durable.mistakes import warn
 
 Kind = Literal["rate", "concurrency", "quota"]
 Cost = float | Callable[..., float]

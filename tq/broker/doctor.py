@@ -16,7 +16,6 @@ import attrs
 
 from tq import limits
 from tq.broker.cluster_member import ELECTION_MS
-from tq.broker.run import STORE_DIRECTORY
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
 from tq.config import Config
@@ -27,7 +26,7 @@ from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.membership.other_clusters import OtherClusters
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.store.lmdb_file import find_structure_problem, read_committed_index
-from tq.store.lmdb_store import LmdbStore
+from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
 from tq.system import LOCK_NAME, Clock, RealDisk
 
 SYNC_SAMPLES: Final = 100

@@ -55,11 +55,10 @@ from tq.raft.log.sync import AutoSync, new_sync
 from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.store.lmdb_store import LmdbStore
+from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
 from tq.system import RealClock, RealDisk, RealRandom
 from tq.version import VERSION
 
-STORE_DIRECTORY = "store"
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 AsyncWait = Callable[[], Awaitable[object]]
 LAST_SIGNALS_S = 0.01

@@ -15,11 +15,11 @@ from hashlib import blake2b
 from typing import Final
 
 from tq.model import cbor
+from tq.model.step_record import Kind
 
 HASH_BYTES: Final = 8
 IDS_MAX: Final = 100_000
-_PASSED_KIND: Final = 6
-_KIND_BYTE: Final = cbor.dumps(_PASSED_KIND)
+_KIND_BYTE: Final = cbor.dumps(int(Kind.PASSED))
 
 
 def hash_id(id: bytes) -> bytes:
@@ -27,7 +27,7 @@ def hash_id(id: bytes) -> bytes:
 
 
 def encode(ids: Iterable[bytes]) -> bytes:
-    return cbor.dumps([_PASSED_KIND, b"", "", 0, [], b"".join(sorted(map(hash_id, ids)))])
+    return cbor.dumps([int(Kind.PASSED), b"", "", 0, [], b"".join(sorted(map(hash_id, ids)))])
 
 
 def read_hashes(row: bytes) -> bytes:

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from tq import limits
 from tq.model import cbor
+from tq.model.step_record import Kind
 
-_PASSED_KIND: Final = 6
-_RECORD_PREFIX: Final = cbor.dumps([_PASSED_KIND, b"", "", 0, [], {}])[:2]  # The array's header and the kind.
+_RECORD_PREFIX: Final = cbor.dumps([int(Kind.PASSED), b"", "", 0, [], {}])[:2]  # The array's header and the kind.
 _NUMBER_MAX: Final = (1 << 63) - 1
 
 

@@ -61,6 +61,7 @@ from tq.store.tables import Table
 from tq.store.txn import Pair
 from tq.system import Clock, RealDisk, RealFile
 
+STORE_DIRECTORY = "store"  # Within a node's data directory.
 READER_CHECK_MS: Final = limits.MINUTE_MS
 ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
 MAP_GROWTH_BYTES_MAX: Final = lmdb_file.MAP_GROWTH_BYTES_MAX

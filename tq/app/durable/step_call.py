@@ -34,6 +34,7 @@ from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.enums import STEP_HEADER
+from tq.model.positions import FAIL_ERROR
 from tq.model.step_record import Kind, StepRecord
 from tq.util.event_loop import current_loop_library
 from tq.verdicts import Fatal, Stopped, parts_of
@@ -595,7 +596,7 @@ class DurableOperation(Call):
         else:
             _outcome, body = outcome_of_error(error)
             # The error's type, message and traceback, as they would be reported for a failed attempt.
-            fields = body[0] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
+            fields = body[FAIL_ERROR] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
             # The exception object itself, from which a replay rebuilds it.
             packed = pack_error(self._codec, error)
             record = step_record.encode_error(self.key, self.name, self.elapsed_ms, fields, packed)

@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing
 
 import attrs
 
-from tq.broker.offline.read_tasks import STORE_DIRECTORY, lock_data_dir
+from tq.broker.offline.read_tasks import lock_data_dir
 from tq.errors import ConfigError, DiskFull, StorageFailed
-from tq.store.lmdb_store import LmdbStore
+from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
 from tq.store.store import CopyFailed
 from tq.system import Clock
 from tq.util.quantities import format_bytes

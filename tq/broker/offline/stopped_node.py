@@ -19,7 +19,7 @@ import attrs
 
 from tq.broker.offline.backup_file import BackupHeader
 from tq.broker.offline.compact import replace_with_copy
-from tq.broker.offline.read_tasks import STORE_DIRECTORY, apply_log, describe_gap, lock_data_dir
+from tq.broker.offline.read_tasks import apply_log, describe_gap, lock_data_dir
 from tq.errors import ConfigError
 from tq.model import cbor
 from tq.raft.log.voter_lists import MembershipList
@@ -28,7 +28,7 @@ from tq.raft.offline_reader import OfflineLogReader
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.statemachine.views import queries
 from tq.store import keys
-from tq.store.lmdb_store import LmdbStore
+from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.system import Clock, RealDisk

@@ -35,6 +35,7 @@ from tq.worker.attempts.limit_requests import (
 from tq.worker.attempts.outcomes import ITEMIZED, delay_ms_of
 from tq.worker.attempts.state import LAZY_INIT_LOCK
 from tq.worker.context import Context
+from tq.worker.durable.mistakes import warn
 
 
 @attrs.define(eq=False)
@@ -232,9 +233,3 @@ def charges_of(context: Context) -> AttemptCharges:
         if not isinstance(context.charges, AttemptCharges):
             context.charges = AttemptCharges(context)
         return context.charges
-
-
-def warn(context: Context, event: str, **fields: object) -> None:
-    from tq.worker.logger import get_log  # Submit-only installations lack structlog.
-
-    get_log().warning(event, task_id=context.id, type=context.type, **fields)

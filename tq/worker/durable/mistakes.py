@@ -16,7 +16,7 @@ def check_awaited(context: Context, name: str, caller: FrameType) -> None:
     """Warn if ``caller`` discards the coroutine of the step with this name."""
     if is_result_discarded(caller) is not Discarded.NO:
         hint = f"{caller.f_code.co_qualname} calls it without `await`. Write `await {name}(...)`."
-        _warn(context, "step was not awaited, so it did not run", step=name, hint=hint)
+        warn(context, "step was not awaited, so it did not run", step=name, hint=hint)
 
 
 def check_submitted(context: Context, name: str, caller: FrameType) -> None:
@@ -26,7 +26,7 @@ def check_submitted(context: Context, name: str, caller: FrameType) -> None:
             f"{caller.f_code.co_qualname} discards the result of `.task(...)`, which only prepares the call. Await it, "
             "or call its `result()` or `submit()` method."
         )
-        _warn(context, "prepared call was discarded, so nothing was submitted", step=name, hint=hint)
+        warn(context, "prepared call was discarded, so nothing was submitted", step=name, hint=hint)
 
 
 def check_not_dropped(context: Context, name: str) -> None:
@@ -40,7 +40,7 @@ def check_not_dropped(context: Context, name: str) -> None:
     if waits is not None and waits.reports_dropped_branch:
         waits.reports_dropped_branch = False
         hint = "await the branch before the task function returns, or cancel it if it is no longer needed."
-        _warn(context, "task function returned before one of its branches, which was dropped", step=name, hint=hint)
+        warn(context, "task function returned before one of its branches, which was dropped", step=name, hint=hint)
 
 
 def warn_interrupted_branch(context: Context, function: str) -> None:
@@ -49,25 +49,25 @@ def warn_interrupted_branch(context: Context, function: str) -> None:
     ``function`` names the code that the branch is running.
     """
     hint = "the branch restarts only when the task resumes. Move its work into a step, and sleep with `tq.sleep`."
-    _warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
+    warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
 
 
 def warn_cut_off(context: Context, name: str) -> None:
     """Warn that ``continue_as_new`` has interrupted the step, wait or function ``name`` in another branch."""
     hint = "the next run does not resume it. Let the task's branches finish before you call `continue_as_new()`."
-    _warn(context, "continue-as-new interrupted a branch", name=name, hint=hint)
+    warn(context, "continue-as-new interrupted a branch", name=name, hint=hint)
 
 
 def warn_late_signal(context: Context, name: str) -> None:
     hint = "the next run does not receive it again. Finish the cleanup before you call `continue_as_new()`."
-    _warn(context, "signal was received after continue-as-new was called", name=name, hint=hint)
+    warn(context, "signal was received after continue-as-new was called", name=name, hint=hint)
 
 
 def warn_history_nearly_full(context: Context, size: HistorySize) -> None:
     hint = (
         "the task fails when its history is full. Call `continue_as_new()` in long loops, guided by `history_size()`."
     )
-    _warn(context, "step history is nearly full", percent_full=size.percent_full, **size._asdict(), hint=hint)
+    warn(context, "step history is nearly full", percent_full=size.percent_full, **size._asdict(), hint=hint)
 
 
 def warn_cannot_suspend(context: Context) -> None:
@@ -85,7 +85,7 @@ def warn_cannot_suspend(context: Context) -> None:
     )
 
 
-def _warn(context: Context, event: str, **fields: object) -> None:
+def warn(context: Context, event: str, **fields: object) -> None:
     from tq.worker.logger import get_log  # Submit-only installations lack structlog.
 
     get_log().warning(event, task_id=context.id, type=context.type, **fields)
