@@ -34,7 +34,7 @@ SLOW_MARKERS := slow or hypothesis
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers celery-guide platforms release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers kubernetes manifests celery-guide platforms release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -132,7 +132,13 @@ powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, 
 	$(BIN)/python -m tests.system.powerloss
 
 containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
-	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
+	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
+
+kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/kubernetes.md
+	TQ_KUBERNETES=1 $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/kubernetes
+
+manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; needs helm
+	$(BIN)/python -m tests.system.deploy.kubernetes.manifests
 
 celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both tq and Redis; needs redis-server
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/integration/celery_guide/requirements.txt

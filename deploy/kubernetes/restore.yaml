@@ -1,10 +1,15 @@
-# A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped. See docs/backup.md.
+# A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
+# Replace each `image` with your own, and follow docs/kubernetes.md.
+# Generated from deploy/helm/tq by `make manifests` (checksum c76ab1ff9e01a487).
+---
 apiVersion: v1
 kind: Pod
 metadata: {name: tq-restore, labels: {app: tq-restore}}
 spec:
   restartPolicy: Never
   terminationGracePeriodSeconds: 1
+  automountServiceAccountToken: false
+  enableServiceLinks: false
   securityContext:
     runAsNonRoot: true
     runAsUser: 7379
@@ -13,15 +18,15 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: tq # the same image as in broker.yaml
+      image: "tq"
       command: [sleep, infinity]
       env:
         - {name: TQ_NODE__ID, value: tq-0.tq}
         - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/restored} # a new directory, so the old data is kept
       securityContext:
         allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}
+        readOnlyRootFilesystem: true
       volumeMounts:
         - {name: data, mountPath: /var/lib/tq}
         - {name: config, mountPath: /etc/tq, readOnly: true}
@@ -29,4 +34,4 @@ spec:
     - name: data
       persistentVolumeClaim: {claimName: data-tq-0}
     - name: config
-      secret: {secretName: tq, defaultMode: 0440}
+      secret: {secretName: "tq", defaultMode: 0440}

@@ -1,6 +1,7 @@
-# The workers for one app. Scale them with your load. They need no volume or stable name, but do need an API key:
-#   kubectl exec tq-0 -- tq keys create --name shop --role worker > worker.key
-#   kubectl create secret generic shop-worker --from-file cluster/ca.pem --from-file worker.key
+# The workers for one app.
+# Replace each `image` with your own, and follow docs/kubernetes.md.
+# Generated from deploy/helm/tq by `make manifests` (checksum 8b923468123eb5bf).
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: shop-worker, labels: {app: shop-worker}}
@@ -10,17 +11,25 @@ spec:
   template:
     metadata: {labels: {app: shop-worker}}
     spec:
-      terminationGracePeriodSeconds: 40 # must exceed --drain (25 s), the time that running tasks have to finish
+      terminationGracePeriodSeconds: 40 # must exceed --drain, the time that running tasks have to finish
+      automountServiceAccountToken: false
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 7379
+        runAsGroup: 7379
         fsGroup: 7379
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: worker
-          image: shop # FROM tq, with your code in /srv/tq
+          image: "shop" # FROM tq, with your code in /srv/tq
           workingDir: /srv/tq
-          args: [worker, "shop.tasks:app", --metrics, "0.0.0.0:9191"]
+          args:
+            - worker
+            - "shop.tasks:app"
+            - --metrics=0.0.0.0:9191
+            - --concurrency=4
+            - --drain=25s
           ports:
             - {name: metrics, containerPort: 9191}
           startupProbe: # allows 10 minutes for importing the app and creating its resources
@@ -47,4 +56,4 @@ spec:
             - {name: access, mountPath: /run/secrets/tq, readOnly: true}
       volumes:
         - name: access
-          secret: {secretName: shop-worker, defaultMode: 0440}
+          secret: {secretName: "shop-worker", defaultMode: 0440}

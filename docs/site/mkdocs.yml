@@ -39,6 +39,7 @@ nav:
           - docs/examples/multi_tenant/README.md
   - Operations:
       - docs/deployment.md
+      - docs/kubernetes.md
       - docs/upgrading.md
       - docs/sizing.md
       - docs/security.md

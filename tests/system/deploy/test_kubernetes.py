@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +12,30 @@ import pytest
 import yaml
 from cryptography import x509
 
-from tests.system.deploy.machines import blocks
+from tests.system.deploy.kubernetes.manifests import CHART, FILES, MANIFESTS, ROOT, header
+from tests.system.deploy.kubernetes.sources import documented
 from tests.unit.cli.fake import FakeClient, run
 from tq import limits
 from tq.config import PeerEntry, load
 
-MANIFESTS = Path(__file__).parents[3] / "deploy" / "kubernetes"
 DOCUMENTS = {
     f"{document['kind']} {document['metadata']['name']}": document
     for file in sorted(MANIFESTS.glob("*.yaml"))
     for document in yaml.safe_load_all(file.read_text())
 }
-COMMANDS = [line for _words, script in blocks("Kubernetes") for line in script.splitlines()]
+COMMANDS = [line for language, script in documented("Installation") if language == "sh" for line in script.splitlines()]
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_manifest_is_generated_from_the_current_chart(name: str) -> None:
+    *comment, body = (MANIFESTS / name).read_text().split("\n", 3)
+    assert comment == header(name, body).splitlines(), "run `make manifests`"
+
+
+def test_chart_has_the_version_of_tq() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert chart["version"] == chart["appVersion"] == project["version"]
 
 
 @pytest.mark.parametrize("version", ["1.29", "1.35"])
@@ -52,13 +65,6 @@ def test_no_two_brokers_share_a_machine() -> None:
     assert rule["labelSelector"]["matchLabels"] == template["metadata"]["labels"]
 
 
-def test_the_docs_change_the_number_of_brokers_in_the_manifest() -> None:
-    """The next ``kubectl apply`` would undo a ``kubectl scale`` and delete voters."""
-    assert not [command for command in COMMANDS if command.startswith("kubectl scale")]
-    (replaced,) = re.findall(r"sed -i 's/replicas: \d/(replicas: \d)/'", "\n".join(COMMANDS))
-    assert (MANIFESTS / "broker.yaml").read_text().count(replaced) == 1
-
-
 def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: Path) -> None:
     (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
     maps = {"tq": DOCUMENTS["ConfigMap tq"]["data"]}
@@ -70,16 +76,17 @@ def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: 
             environ |= maps.get(source["name"], {}) if source.get("optional") else maps[source["name"]]
         return load(file, environ).config.cluster.bootstrap
 
-    at_each_apply = []
+    at_installation = []
     for command in COMMANDS:
         match command.split():
             case ["kubectl", "create", "configmap", name, "--from-literal", literal]:
                 maps[name] = dict([literal.split("=")])
             case ["kubectl", "delete", "configmap", name]:
                 del maps[name]
-            case ["kubectl", "apply", *_]:
-                at_each_apply.append(bootstrap())
-    assert at_each_apply == ["true", "false"]
+            case ["helm", "install", *_]:
+                at_installation.append(bootstrap())
+    assert at_installation == ["true"]
+    assert bootstrap() == "false"
 
 
 def test_liveness_probe_does_not_depend_on_leader() -> None:
@@ -106,8 +113,8 @@ def test_containers_are_unprivileged() -> None:
 
 
 def test_additional_pod_joins_under_its_own_name(tmp_path: Path) -> None:
-    """Every pod mounts the first pod's files, created by the command at the top of the manifest."""
-    (line,) = re.findall(r"tq config init cluster (.*)", (MANIFESTS / "broker.yaml").read_text())
+    """Every pod mounts the first pod's files, created by the documented command."""
+    (line,) = re.findall(r"tq config init cluster (.*)", "\n".join(COMMANDS))
     options = [
         option.replace(braces, str(number))
         for option, braces, first, last in re.findall(r"(\S+({(\d)\.\.(\d)})\S+)", line)

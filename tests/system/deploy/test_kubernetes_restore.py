@@ -1,4 +1,4 @@
-"""Runs the Kubernetes restore steps from docs/backup.md, with a fake ``kubectl`` that runs pod commands locally."""
+"""Runs the plain restore steps from docs/kubernetes.md, with a fake ``kubectl`` that runs pod commands locally."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 
 import yaml
 
-from tests.integration.cluster.pages import blocks
 from tests.integration.cluster.processes import ROOT, Sandbox, tq
+from tests.system.deploy.kubernetes.sources import documented
 from tq import Client
 from tq.broker.offline import read_tasks
 from tq.raft.membership.bootstrap import Identity
@@ -55,7 +55,7 @@ def test_documented_steps_restore_the_backup(tmp_path: Path) -> None:
     kubectl.chmod(0o755)
     disk = tmp_path / "data-tq-0"
     (disk / "data").mkdir(parents=True)
-    (steps,) = [text for _language, text in blocks(ROOT / "docs" / "backup.md") if "kubectl" in text]
+    (steps,) = [text for _language, text in documented("Restoring a backup") if "kubectl apply" in text]
     environ = {**os.environ, "PATH": f"{kubectl.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
     process = subprocess.run(
         ["sh", "-ec", steps], cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120

@@ -1,0 +1,121 @@
+{{- $name := .Release.Name }}
+{{- $broker := .Values.broker }}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$" $name) }}
+{{- fail (printf "cannot use the release name %q in the brokers' host names. Use at most 40 lowercase letters, digits and hyphens, starting with a letter." $name) }}
+{{- end }}
+{{- range $variable, $advice := dict "TQ_CLUSTER__BOOTSTRAP" (printf "Create the ConfigMap %s-bootstrap for the first start only." $name) "TQ_NODE__DATA_DIR" "Set broker.storage.directory instead." "TQ_NODE__ID" "Remove it, because each node is named after its pod." }}
+{{- if hasKey $broker.env $variable }}
+{{- fail (printf "cannot set broker.env.%s, because the chart controls it. %s" $variable $advice) }}
+{{- end }}
+{{- end }}
+{{- /* A removed node is never ready, so a ready pod beyond `replicas` is still a member. */}}
+{{- range untilStep (int $broker.replicas) 7 1 }}
+{{- $pod := printf "%s-%d" $name . }}
+{{- range dig "status" "conditions" list (lookup "v1" "Pod" $.Release.Namespace $pod) }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- fail (printf "cannot set broker.replicas to %v, because %s is still a member of the cluster. Run `tq cluster remove` first, and wait until the pod is not ready." $broker.replicas $pod) }}
+{{- end }}
+{{- end }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: {{ $name }}, labels: {app: {{ $name }}}}
+data:
+  TQ_CLUSTER__BOOTSTRAP: "false" # pods with empty volumes wait instead of creating a second cluster
+---
+apiVersion: v1
+kind: Service
+metadata: {name: {{ $name }}, labels: {app: {{ $name }}}}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # no pod is ready until the nodes have found each other and elected a leader
+  selector: {app: {{ $name }}}
+  ports:
+    - {name: clients, port: 7379}
+    - {name: peers, port: 7380}
+    - {name: metrics, port: 9091}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: {{ $name }}}
+spec:
+  maxUnavailable: 1 # applies to updates and to drained machines
+  selector: {matchLabels: {app: {{ $name }}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: {{ $name }}, labels: {app: {{ $name }}}}
+spec:
+  serviceName: {{ $name }}
+  # Change the number here: the next `kubectl apply` would undo `kubectl scale`. Run `tq cluster remove` before you lower it.
+  replicas: {{ if .Values.restore }}0{{ else }}{{ $broker.replicas }}{{ end }}
+  podManagementPolicy: Parallel # no pod is ready until a quorum is running; this field is immutable
+  # A RollingUpdate would delete a pod while another one is down, so {{ $name }}-updater replaces the pods instead.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  minReadySeconds: 15 # an update pauses this long after each pod, which gives a new node time to become a voter
+  selector: {matchLabels: {app: {{ $name }}}}
+  template:
+    metadata: {labels: {app: {{ $name }}}}
+    spec:
+      terminationGracePeriodSeconds: 60 # a broker takes up to 15 s to transfer leadership and finish its requests
+      automountServiceAccountToken: false
+      {{- include "tq.pod" . | nindent 6 }}
+      {{- include "tq.placement" $broker }}
+      {{- if $broker.antiAffinity }}
+      affinity: # one broker per machine; remove this on a test cluster that has fewer machines than brokers
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: {{ $name }}}}
+      {{- end }}
+      containers:
+        - name: broker
+          image: {{ .Values.image | quote }}
+          envFrom: # the last source wins
+            - configMapRef: {name: {{ $name }}}
+            - configMapRef: {name: {{ $name }}-bootstrap, optional: true}
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: TQ_NODE__ID, value: $(POD).{{ $name }}} # overrides the ID in the shared Secret
+            - {name: TQ_CLUSTER__JOIN, value: "true"} # new pods join the cluster automatically
+            - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/{{ $broker.storage.directory }}} # the volume's root contains lost+found
+            # For CLI commands, such as: kubectl exec {{ $name }}-0 -- tq cluster-status
+            - {name: TQ_BROKERS, value: "{{ include "tq.brokers" . }}"}
+            - {name: TQ_CA_FILE, value: /etc/tq/ca.pem}
+            - {name: TQ_API_KEY_FILE, value: /etc/tq/admin.key}
+            {{- range $variable, $value := merge (dict) $broker.env (dict "TQ_LOG__FORMAT" "json") }}
+            - {name: {{ $variable }}, value: {{ $value | quote }}}
+            {{- end }}
+          ports:
+            - {name: clients, containerPort: 7379}
+            - {name: peers, containerPort: 7380}
+            - {name: metrics, containerPort: 9091}
+          livenessProbe: # checks only the event loop, so a node is not restarted just because it has no leader
+            httpGet: {path: /health/live, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe: # an update waits until the node has a leader and has caught up
+            httpGet: {path: /health/ready, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          securityContext:
+            {{- include "tq.containerSecurity" . | nindent 12 }}
+            readOnlyRootFilesystem: true
+          resources:
+            {{- toYaml $broker.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tq}
+            - {name: config, mountPath: /etc/tq, readOnly: true}
+      volumes:
+        - name: config
+          secret: {secretName: {{ include "tq.secret" . }}, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $broker.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources: {requests: {storage: {{ $broker.storage.size }}}} # see docs/sizing.md
