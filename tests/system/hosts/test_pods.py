@@ -99,6 +99,7 @@ def test_pods_form_cluster_run_task_and_scale(tmp_path: Path) -> None:
     with Network(tmp_path) as network:
         pods = Pods(network, tmp_path)
         pods.start(*PODS)
+        pods.eventually("tq-0", lambda: pods.ask("") != 0)  # The web process starts independently of the probes.
         for key, status in (("", 401), ((pods.secret / "admin.key").read_text().strip(), 200)):
             assert pods.ask(key) == status
 
