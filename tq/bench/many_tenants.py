@@ -15,7 +15,6 @@ from typing import Final
 from tq import Client, TaskSpec
 from tq.bench import host_info
 from tq.bench.measurements import Measurement
-from tq.bench.processes import ProcessFailed
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
 from tq.worker.run import QUEUE_DEFAULT
@@ -106,12 +105,11 @@ def _measure_start_us(cluster: BenchCluster, seconds: float) -> float:
     completed_before, cpu_before = cluster.count_tasks()["completed"], host_info.read_cpu_seconds(leader.pid)
     _open_rate(client, STARTS_PER_SECOND)
     time.sleep(seconds)
+    cluster.wait_until(lambda: cluster.count_tasks()["completed"] > completed_before, "no limited task completed")
     client.pause_limit(_RATE, PAUSE_SECONDS)
     cluster.wait_until(lambda: not cluster.count_tasks()["running"], "the running tasks did not finish")
     cpu_seconds = host_info.read_cpu_seconds(leader.pid) - cpu_before
     completed = cluster.count_tasks()["completed"] - completed_before
-    if not completed:
-        raise ProcessFailed(f"no limited task completed within {seconds:g} s")
     return cpu_seconds * 1e6 / completed
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench import failover, scenarios
+from tq.bench import failover, flow_control, many_tenants, scenarios
 from tq.bench.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
@@ -69,6 +69,20 @@ def test_steady_state_benchmark() -> None:
     throughput, cpu, ratio = scenarios.measure_steady_state(TINY)
     assert min(throughput.value, throughput.without, cpu.value, cpu.without) > 0
     assert ratio.value == cpu.value / cpu.without
+
+
+def test_provider_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flow_control, "WORKERS", 1)
+    used, rejected = flow_control.measure_provider(1, 0.5)
+    assert used.value > 0
+    assert rejected.value == 0, "the calls do not fill one window"
+
+
+def test_tenants_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(many_tenants, "ALTERNATIONS", 1)
+    monkeypatch.setattr(many_tenants, "WORKERS", 1)
+    start_cpu, *_others = many_tenants.measure(1, 500, 0.5, lambda _cluster: (1.0, 1.0))
+    assert min(start_cpu.value, start_cpu.without) > 0
 
 
 def test_tls_benchmark() -> None:
