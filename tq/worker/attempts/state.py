@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from tq import limits
 from tq.errors import TqError
 from tq.model.value_record import ValueWrite
+from tq.protocol.outcomes import AttemptOutcome
 from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Inputs, PageCallback
@@ -146,8 +147,8 @@ class Charges(Protocol):
 
     grant_field: list[Any] | None
 
-    def finish(self) -> None: ...
-    async def afinish(self) -> None: ...
+    def finish(self, outcome: AttemptOutcome) -> AttemptOutcome: ...
+    async def afinish(self, outcome: AttemptOutcome) -> AttemptOutcome: ...
     def settle_remaining(self) -> object: ...
 
 
