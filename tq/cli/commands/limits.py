@@ -24,8 +24,8 @@ def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(list_limits)
     group.command("list", hidden=True)(list_limits)
-    for name, command in (("show", show), ("set", set_), ("unset", unset), ("pause", pause), ("resume", resume)):
-        group.command(name)(command)
+    for name, function in (("show", show), ("set", set_), ("unset", unset), ("pause", pause), ("resume", resume)):
+        group.command(name)(function)
     app.add_typer(group, name="limits", short_help="List, override, pause or resume named limits.")
 
 
