@@ -18,8 +18,7 @@ from tq.bench import limited_tasks, mock_provider
 from tq.bench.measurements import Measurement
 from tq.bench.mock_provider import TOKENS_PER_WINDOW, WINDOW_SECONDS
 from tq.bench.processes import ProcessFailed
-from tq.bench.testbed import BenchCluster
-from tq.worker.run import QUEUE_DEFAULT
+from tq.bench.testbed import DEFAULT_QUEUE, BenchCluster
 
 SCENARIO: Final = "limits"
 MEAN_TOKENS: Final = 500
@@ -81,9 +80,9 @@ def measure_batches(nodes: int, item_count: int) -> Iterator[Measurement]:
         for start in range(0, item_count, SUBMIT_BATCH):
             limited_tasks.record_size.submit_many([(str(path),)] * min(SUBMIT_BATCH, item_count - start))
         # The pause keeps the first worker from finishing the backlog while the others start.
-        cluster.client.pause(QUEUE_DEFAULT)
+        cluster.client.pause(DEFAULT_QUEUE)
         cluster.start_workers(BATCH_WORKERS, SLOTS, limited_tasks.__name__)
-        cluster.client.resume(QUEUE_DEFAULT)
+        cluster.client.resume(DEFAULT_QUEUE)
         cluster.wait_until(lambda: cluster.count_tasks()["completed"] == item_count, "the batches did not finish")
         sizes = [int(line) for line in path.read_text("ascii").split()]
     yield Measurement(

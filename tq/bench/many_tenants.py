@@ -16,8 +16,7 @@ from tq import Client, TaskSpec
 from tq.bench import host_info
 from tq.bench.measurements import Measurement
 from tq.bench.tasks import NOOP
-from tq.bench.testbed import BenchCluster
-from tq.worker.run import QUEUE_DEFAULT
+from tq.bench.testbed import DEFAULT_QUEUE, BenchCluster
 
 QUEUE: Final = "limited"
 TASKS_PER_TENANT: Final = 10
@@ -49,7 +48,7 @@ def measure(nodes: int, tasks: int, seconds: float, run_load: RunLoad) -> Iterat
         with BenchCluster(nodes) as baseline:
             clusters = (crowded, baseline)
             for cluster in clusters:
-                cluster.start_workers(WORKERS, SLOTS, arguments=["--queues", f"{QUEUE},{QUEUE_DEFAULT}"])
+                cluster.start_workers(WORKERS, SLOTS, arguments=["--queues", f"{QUEUE},{DEFAULT_QUEUE}"])
             loads = _alternate(clusters, lambda cluster: _run_load(cluster, run_load, has_backlog=cluster is crowded))
             # Twice the tasks that can start, so that the baseline never runs out.
             _fill(baseline.client, BASELINE_TENANTS, round(2 * ALTERNATIONS * STARTS_PER_SECOND * max(1.0, seconds)))

@@ -18,6 +18,7 @@ from tq.bench.load_generators import READY
 from tq.bench.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all
 
 HANDLERS = "tq.bench.tasks"
+DEFAULT_QUEUE = "default"
 SETTINGS: Settings = {"limits": {"disk_free_min_bytes": 0}}
 START_DELAY_SECONDS = 0.05  # Time for every generator to notice its gate file.
 READY_SECONDS_MAX = 60.0
