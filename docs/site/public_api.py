@@ -143,7 +143,10 @@ def _number(expression: Any, modules: griffe.ModulesCollection) -> float | None:
     if isinstance(expression, (griffe.ExprName, griffe.ExprAttribute)) and expression.canonical_path.startswith("tq."):
         # Griffe mistakes the module ``limits`` for a member of the same name, such as ``TaskSpec.limits``.
         is_limit = str(expression).startswith("limits.")
-        constant = modules[f"tq.{expression}" if is_limit else expression.canonical_path]
+        try:
+            constant = modules[f"tq.{expression}" if is_limit else expression.canonical_path]
+        except KeyError:  # Griffe does not collect names that are assigned by unpacking, as in ``A, B = range(2)``.
+            return None
         return _number(constant.value, modules) if constant.is_attribute else None
     if isinstance(expression, str) and expression.replace(".", "", 1).isdigit():
         return float(expression) if "." in expression else int(expression)
