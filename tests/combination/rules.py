@@ -103,6 +103,7 @@ RULES = [
     Rule("signal:send crash deploy:new-defaults",            Rejected(("signal", "completed")),        "durable-reference.md#steps"),
     Rule("outbox await:*",                                   Rejected(("wait", "outbox")),             "outbox.md#durable-tasks"),
     Rule("outbox signal:send*",                              Rejected(("signal", "outbox")),           "outbox.md#durable-tasks"),
+    Rule("value:* second-app",                               Rejected(("value", "another app")),       "durable-reference.md#stored-values"),
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable-execution.md#compensation-sagas"),
     Rule("timeout:*-now pause:use-recorded|pause:run-new",   Excluded(),                               "durable-reference.md#paused-tasks"),
     Rule("timeout:durable-sleep pause:use-recorded",         Excluded(),                               "durable-reference.md#paused-tasks"),

@@ -61,11 +61,14 @@ class Value(Generic[T]):
             value: The new value, at most 16 KiB when serialized by the task's codec.
 
         Raises:
-            InvalidRequest: ``value`` does not have the declared type, or the task already has 16 other values.
+            InvalidRequest: ``value`` does not have the declared type, or the task already has 16 other values. It is
+                also raised if the task belongs to another app, and its codec differs from that of this value's app.
             PayloadTooLarge: The value exceeds 16 KiB.
         """
         context = CURRENT.get(None)
         codec: Codec = (context and context.codec) or self.app.codec
+        if context is not None and context.codec is not None:
+            self._check_readable(context.type, context.codec)
         is_raw = value is None or isinstance(value, bytes)
         try:
             if is_raw and isinstance(codec, JsonCodec) and self.hint is not Any:
@@ -79,6 +82,16 @@ class Value(Generic[T]):
             if isinstance(context, BatchContext):
                 context.reject(f"set the value {self.name!r}")
             set_value(context, self.name, value, self.hint, content_type, data)
+
+    def _check_readable(self, task_type: str, task_codec: Codec) -> None:
+        """Reject a task of another app, if ``get`` would decode its value with the wrong kind of codec."""
+        written, read = type(task_codec), type(codec_of(self.app, task_type))
+        if written is not read:
+            raise InvalidRequest(
+                f"cannot set the value {self.name!r} in task {task_type}: the task's codec is {written.__name__}, but "
+                f"the value belongs to another app, which would read it with {read.__name__}. Declare the value on the "
+                "task's app."
+            )
 
     def get(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:
         """Return a task's current value. In a coroutine, use ``aget``.

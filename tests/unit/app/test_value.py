@@ -292,6 +292,22 @@ def test_values_use_the_task_codec_and_replay_although_it_is_randomized(shop):
     assert "paying" not in stored
 
 
+def test_value_of_another_app_is_rejected_only_if_that_app_could_not_read_it(shop):
+    from tests.combination.codecs import Reversed
+
+    readable, unreadable = tq.App().value("note", str), tq.App(codec=Reversed(None)).value("note", str)
+
+    @shop.app.task(name="annotate")
+    def annotate() -> None:
+        readable.set("first")
+        with pytest.raises(tq.InvalidRequest, match=r"'note'.*annotate.*JsonCodec.*Reversed"):
+            unreadable.set("second")
+
+    handle = shop.start(annotate)
+    handle.result()
+    assert shop.app.value("note", str).get(handle) == "first"
+
+
 def test_watch_follows_the_replacement_of_a_debounced_task(shop):
     @shop.app.task(name="index", unique=tq.Debounce("key", 10))
     def index(name: str) -> None:
