@@ -108,7 +108,7 @@ KNOWN_CYCLES: dict[str, dict[str, str]] = {
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.failure_facts", "tq.model.hooks", "tq.model.named_limits", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
     ("protocol", "auth"): {"tq.auth.permissions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
@@ -122,7 +122,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
         "tq.model.divergence", "tq.model.explain_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.views",
-        "tq.model.handover_record",
+        "tq.model.handover_record", "tq.model.hooks", "tq.model.value_record",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -244,7 +244,7 @@ CORE = [
     "tq/model/admin_options.py", "tq/model/cbor.py", "tq/model/cursors.py", "tq/model/enums.py", "tq/model/rates.py",
     "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py", "tq/model/handover_record.py",
     "tq/model/signal_record.py", "tq/model/divergence.py", "tq/model/explain_facts.py", "tq/model/positions.py",
-    "tq/model/named_limits.py", "tq/model/names.py",
+    "tq/model/named_limits.py", "tq/model/names.py", "tq/model/batches.py", "tq/model/hooks.py", "tq/model/value_record.py",
     "tq/util/quantities.py",
     "tq/protocol/*", "tq/statemachine/*",
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
