@@ -13,7 +13,7 @@ from tests.system.deploy.kubernetes.control_plane import ControlPlane
 from tests.system.deploy.kubernetes.installation import Installation
 from tests.system.hosts.network import Network, skip_reason
 
-PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm", "prometheus")
+PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm", "prometheus", "curl")
 NAMESPACES = (f"test-{number}" for number in itertools.count())
 
 
@@ -24,7 +24,7 @@ def programs() -> None:
     missing = [name for name in PROGRAMS if shutil.which(name) is None]
     assert not missing, (
         f"{', '.join(missing)} must be on the PATH "
-        "(conda-forge: etcd, kubernetes-server, kubernetes-client, kubernetes-helm; Debian: prometheus)"
+        "(conda-forge: etcd, kubernetes-server, kubernetes-client, kubernetes-helm; Debian: prometheus, curl)"
     )
 
 

@@ -124,7 +124,7 @@ class Installation:
 
         def has_reported() -> bool:
             brokers = self.get("statefulsets/tq", "apis/apps/v1")
-            assert brokers["status"]["observedGeneration"] == brokers["metadata"]["generation"]
+            assert brokers["status"].get("observedGeneration") == brokers["metadata"]["generation"]
             updaters = [pod for name, pod in self.kubelet.pods.copy().items() if name.startswith("tq-updater")]
             assert len(updaters) == 1
             line = updaters[0].process.last_line()

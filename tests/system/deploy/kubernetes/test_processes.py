@@ -16,7 +16,6 @@ import yaml
 
 from tests.system.deploy.kubernetes.installation import UPGRADE, Installation
 from tests.system.deploy.kubernetes.manifests import render
-from tests.system.hosts.cluster import ask
 from tq import Client
 
 pytestmark = pytest.mark.timeout(1_800)
@@ -233,8 +232,8 @@ def test_prometheus_scrapes_the_pods_and_reports_the_backlog(real: Installation)
     ).start()
 
     def query(expression: str) -> list[float]:
-        status, body = ask(host, f"/api/v1/query?{urlencode({'query': expression})}", port=9090, timeout=30)
-        assert status == 200, body
+        url = f"http://127.0.0.1:9090/api/v1/query?{urlencode({'query': expression})}"
+        body = json.loads(host.run("curl", "--silent", "--fail-with-body", url))
         return [float(series["value"][1]) for series in body["data"]["result"]]
 
     try:
