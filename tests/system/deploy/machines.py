@@ -13,6 +13,8 @@ PAGE = (ROOT / "docs" / "deployment.md").read_text()
 PREFIX = "tq-test-"
 NETWORK = "tq-test-machines"
 RUNS = "systemctl is-system-running"
+# The units' sandboxes need these capabilities. With --privileged, systemd could change the real host's kernel settings.
+SYSTEMD_OPTIONS = ("--systemd=always", "--cap-add=SYS_ADMIN,SYS_PTRACE")
 IMAGE = """
 FROM {base}
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends systemd dbus openssh-server openssh-client
@@ -44,7 +46,7 @@ def machines(*names: str) -> Iterator[Machines]:
         try:
             for name in names:
                 network_options = [f"--network={NETWORK}", f"--hostname={name}", f"--network-alias={name}"]
-                podman.start(f"{PREFIX}{name}", "--privileged", "--systemd=always", *network_options, image)
+                podman.start(f"{PREFIX}{name}", *SYSTEMD_OPTIONS, *network_options, image)
             started.eventually(
                 "systemd runs on all", lambda: started.run(RUNS, *names).split() == ["running"] * len(names)
             )
