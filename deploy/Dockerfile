@@ -20,6 +20,7 @@ RUN useradd --system --uid 7379 --user-group --home-dir /var/lib/tq tq && instal
 COPY --from=build /opt/tq /opt/tq
 ENV PATH=/opt/tq/bin:$PATH
 USER 7379
+VOLUME /var/lib/tq
 WORKDIR /var/lib/tq
 EXPOSE 7379 7380 8080 9091
 HEALTHCHECK --interval=10s --timeout=5s CMD ["python3", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9091/health/live')"]

@@ -6,7 +6,7 @@ name: tq
 
 x-tq: &tq
   image: ${TQ_IMAGE:-tq}
-  build: {context: .., dockerfile: deploy/Dockerfile}
+  pull_policy: never # the config service provides the image
   restart: unless-stopped
 
 x-broker: &broker
@@ -19,8 +19,10 @@ x-broker: &broker
   depends_on: {config: {condition: service_completed_successfully}}
 
 services:
+  # Only this service builds the image, because concurrent builds of one tag can conflict.
   config:
-    <<: *tq
+    image: ${TQ_IMAGE:-tq}
+    build: {context: .., dockerfile: deploy/Dockerfile}
     restart: "no"
     entrypoint: [sh, -ec]
     command: ["test -e /etc/tq/ca.key || tq config init /etc/tq --host broker1 --host broker2 --host broker3"]

@@ -1,7 +1,7 @@
 """Builds the images in deploy/ and runs them with podman in a separate network namespace.
 
 ``TQ_BASE`` can name a base image in a registry. Otherwise, debootstrap builds one from Debian packages, and podman
-caches it.
+caches it. Only one run can be in progress on a machine, because podman shares one DNS server among all its networks.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -63,6 +62,7 @@ class Podman:
         settings.write_text(f"[containers]\ndefault_ulimits = {LIMITS}\n")
         self.environ = {**os.environ, "CONTAINERS_CONF": str(settings)}
         self._started: list[str] = []
+        self._service: subprocess.Popen[str] | None = None
 
     def __call__(self, *arguments: str, **options: Any) -> str:
         return self._space.run("podman", *arguments, env=self.environ, **options)
@@ -100,18 +100,23 @@ class Podman:
         return BASE
 
     def tq(self) -> str:
-        """Return the image named by ``TQ_IMAGE``, or build deploy/Dockerfile."""
-        if override := os.environ.get("TQ_IMAGE"):
-            return override
+        """Build deploy/Dockerfile."""
         return self.build(TQ, ROOT / "deploy" / "Dockerfile", f"--build-arg=BASE={self.base()}", "--format=docker")
 
     def prometheus(self) -> str:
         return self.build("localhost/tq-test-prometheus", PROMETHEUS.format(base=self.base()))
 
-    def compose(self, *arguments: str, **environ: str) -> str:
-        """Run podman-compose with deploy/compose.yaml."""
-        command = [sys.executable, "-m", "podman_compose", "--file", str(ROOT / "deploy" / "compose.yaml")]
-        return self._space.run(*command, *arguments, env={**self.environ, **environ}, timeout=300)
+    def run_compose(self, argv: Sequence[str], environ: dict[str, str]) -> str:
+        """Run a Compose client that uses this podman."""
+        return self._space.run(*argv, env={**self.environ, **environ}, timeout=BUILD_SECONDS_MAX)
+
+    def serve_docker_api(self) -> dict[str, str]:
+        """Serve the Docker API on a private socket, and return the environment that points Docker's clients to it."""
+        socket = Path(self._folder.name, "podman.sock")
+        self._service = self.follow("system", "service", "--time=0", f"unix://{socket}")
+        eventually("podman serves the Docker API", socket.exists, str)
+        # Podman has no BuildKit.
+        return {"DOCKER_HOST": f"unix://{socket}", "DOCKER_CONFIG": self._folder.name, "DOCKER_BUILDKIT": "0"}
 
     def __enter__(self) -> Self:
         return self
@@ -121,6 +126,9 @@ class Podman:
     ) -> None:
         for name in self._started:
             self("rm", "--force", "--time=0", "--volumes", "--ignore", name)
+        if self._service is not None:
+            self._service.terminate()
+            self._service.communicate(timeout=60)
         self._space.close()
         self._folder.cleanup()
 

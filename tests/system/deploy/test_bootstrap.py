@@ -14,7 +14,8 @@ from tests.unit.cli.commands.test_config_init import init
 from tq.config import load
 
 HOSTS = ("broker1", "broker2", "broker3")
-KEYS = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"]["keys"]
+SERVICES = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"]
+KEYS = SERVICES["keys"]
 INSTRUCTIONS = "".join(script for _words, script in blocks("Three-node cluster"))
 
 
@@ -35,6 +36,10 @@ def test_bootstrap_is_disabled_once_cluster_is_ready(
     (edit,) = [line for line in script.partition("tq cluster wait-ready")[2].splitlines() if "bootstrap" in line]
     subprocess.run(["sh", "-ec", edit.replace("/etc/tq", str(tmp_path / mounted))], check=True, timeout=60)
     assert {bootstrap(tmp_path, host) for host in hosts} == {"false"}
+
+
+def test_only_the_service_that_runs_first_builds_the_image() -> None:
+    assert [name for name, service in SERVICES.items() if "build" in service] == ["config"]
 
 
 def test_compose_may_write_the_configuration() -> None:

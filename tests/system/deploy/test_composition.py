@@ -1,13 +1,19 @@
 """The services in deploy/compose.yaml work together and survive the loss of the leader.
 
+Each test runs with podman-compose, and with Docker's own Compose client if ``docker-compose`` is installed. Podman runs
+the containers for both.
+
 Grafana is excluded because its image is only available from a registry. ``test_prometheus.py`` tests its queries.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +27,7 @@ SERVICES = [
     name for name in yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"] if name != "grafana"
 ]
 BROKERS = ("broker1", "broker2", "broker3")
+IMAGE = "localhost/tq-test-composed"
 TASKS = 200
 CLIENT = f"""
 from tq import Client
@@ -33,8 +40,23 @@ with Client() as client:
 
 
 class Composition:
-    def __init__(self, podman: Podman) -> None:
+    def __init__(self, podman: Podman, client: str, folder: Path) -> None:
         self._podman = podman
+        override = folder / "base.yaml"
+        override.write_text(yaml.safe_dump({"services": {"config": {"build": {"args": {"BASE": podman.base()}}}}}))
+        self._environ = {"TQ_IMAGE": IMAGE, "PROMETHEUS_IMAGE": podman.prometheus(), "BUILDAH_FORMAT": "docker"}
+        if client == "docker-compose":
+            self._client = [client, "--compatibility"]  # names the containers as podman-compose does
+            self._environ |= podman.serve_docker_api()
+        else:
+            self._client = [sys.executable, "-m", "podman_compose"]
+        self._client += ["--file", str(ROOT / "deploy" / "compose.yaml"), "--file", str(override)]
+
+    def compose(self, *arguments: str) -> str:
+        return self._podman.run_compose([*self._client, *arguments], self._environ)
+
+    def image(self) -> Any:
+        return json.loads(self._podman("image", "inspect", IMAGE))[0]
 
     def run(self, service: str, *command: str) -> str:
         return self._podman("exec", container(service), *command)
@@ -74,24 +96,32 @@ class Composition:
         return self._podman.run_on_host("curl", *options, "--header", header, url)
 
     def eventually(self, description: str, condition: Callable[[], bool]) -> None:
-        eventually(description, condition, lambda: self._podman.compose("logs"))
+        eventually(description, condition, lambda: self.compose("logs"))
 
 
 def container(service: str) -> str:
     return f"tq_{service}_1"
 
 
-@pytest.fixture(scope="module")
-def composition() -> Iterator[Composition]:
+@pytest.fixture(scope="module", params=["podman-compose", "docker-compose"])
+def composition(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Composition]:
+    if request.param == "docker-compose" and shutil.which("docker-compose") is None:
+        pytest.skip("docker-compose is not installed")
     with Podman() as podman:
-        images = {"TQ_IMAGE": podman.tq(), "PROMETHEUS_IMAGE": podman.prometheus()}
+        # The first `up` must build the image. It has no network, so this fills the layer cache beforehand.
+        podman.tq()
+        podman("image", "rm", "--ignore", IMAGE)
+        composition = Composition(podman, request.param, tmp_path_factory.mktemp("compose"))
         try:
-            podman.compose("up", "--detach", *SERVICES, **images)
-            composition = Composition(podman)
+            composition.compose("up", "--detach", *SERVICES)
             composition.eventually("all three nodes are available", lambda: composition.status()["may_lose"] == 1)
             yield composition
         finally:
-            podman.compose("down", "--volumes", "--timeout=1", **images)
+            composition.compose("down", "--volumes", "--timeout=1")
+
+
+def test_image_declares_the_data_volume(composition: Composition) -> None:
+    assert list(composition.image()["Config"]["Volumes"]) == ["/var/lib/tq"]
 
 
 def test_client_survives_leader_crash(composition: Composition) -> None:
