@@ -506,6 +506,32 @@ def test_queue_pause_and_length_limit(kind: ClientKind, broker: Broker, queue: s
     kind.run(scenario)
 
 
+def test_named_limit_is_set_paused_and_deleted(kind: ClientKind, broker: Broker, queue: str) -> None:
+    async def scenario() -> None:
+        async with kind.client(broker.address) as client:
+            limit = await client.set_limit(queue, concurrency=2)
+            assert (limit.kind, limit.value, limit.source, limit.is_open) == ("concurrency", "2", "override", True)
+            assert not (await client.pause_limit(queue, 3_600)).is_open
+            assert (await client.resume_limit(queue)).is_open
+            assert [limit.name for limit in await client.limits(queue)] == [queue]
+            assert await client.unset_limit(queue) is None
+
+    kind.run(scenario)
+
+
+def test_values_version_from_another_client(kind: ClientKind, broker: Broker, queue: str) -> None:
+    async def scenario() -> None:
+        async with kind.client(broker.address) as one, kind.client(broker.address) as two:
+            await two.queues()
+            task = await one.submit("t", b"", queue=queue)
+            assert (await two.task_values(task.id, after=one.last_index)).values == {}
+            with pytest.raises(InvalidRequest) as caught:
+                await two.task_values(task.id, after=1 << 40)
+            assert caught.value.detail["field"] == "after"
+
+    kind.run(scenario)
+
+
 def test_progress_checkpoints_and_mixed_reports(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:

@@ -10,7 +10,7 @@ from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import check_integer, check_text, to_ms
 from tq.errors import InvalidRequest, PayloadTooLarge
-from tq.model.enums import FINAL_STATE_NAMES, State
+from tq.model.enums import FINAL_STATE_NAMES, NO_PARTS, State
 from tq.protocol import messages as m
 
 
@@ -78,6 +78,7 @@ class ValueOperations(BaseOperations):
             timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
 
         Raises:
+            InvalidRequest: The cluster has no version as high as ``after``.
             NotFound: The task does not exist, or was purged.
             Unsupported: The broker is too old to store values.
 
@@ -93,6 +94,11 @@ class ValueOperations(BaseOperations):
         name = None if name is None else check_value_name(name)
         end_ms = self.clock.monotonic_ms() + (limits.DURATION_MS_MAX if wait is None else to_ms("wait", wait))
         request_ms = self.deadline_ms(timeout) - self.clock.monotonic_ms()
+        if after > self.core.last_index:
+            # Another client has read this version, or it is wrong, and a node would then wait for it in vain.
+            yield from self.request(lambda rid: m.GetTask(rid, raw, NO_PARTS, 0, True), m.GetReply, timeout)
+            if after > self.core.last_index:
+                raise InvalidRequest.of("after", after, "must be a version that this cluster has returned, or 0")
         while True:
             wait_ms = min(max(0, end_ms - self.clock.monotonic_ms()), limits.WAIT_MS_MAX)
 
