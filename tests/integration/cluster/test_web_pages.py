@@ -184,21 +184,6 @@ def test_user_data_is_escaped(page: Page, web: WebServer, queue: str) -> None:
     assert web.request("DELETE", f"/keys/{key}").status == 200
 
 
-def test_stored_values_appear_and_change_on_an_open_page(page: Page, web: WebServer, queue: str) -> None:
-    id = web.submit("sell", queue)
-    session = web.request("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
-    (grant,) = web.request("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
-    page.goto(f"/tasks/{id}")
-    for number, stage in enumerate(["paying", "shipping"]):
-        write = [UUID(id).bytes, int(grant["fence"]), number, HOSTILE, "application/json", f'"{stage}"'.encode()]
-        with Wire(web.brokers) as wire:
-            wire.send(m.Checkpoint(1, UUID(session).bytes, [], [write]))
-            assert wire.receive(1)[0].items == [0]
-        page.locator("[data-live=values]", has_text=stage).wait_for()
-    assert page.locator("main img").count() == 0
-    web.request("POST", f"/tasks/{id}/cancel", {"grace": 0})
-
-
 @pytest.mark.parametrize("width", [1280, 375])
 def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: str, width: int) -> None:
     long, undo, child = "x" * 200, uuid4().bytes, web.submit("allowed", queue)
@@ -266,6 +251,22 @@ def quiet_page(browser: Any, quiet_web: WebServer) -> Iterator[Page]:
     page = browser.new_page(base_url=f"http://{quiet_web.address}")
     yield page
     page.close()
+
+
+def test_stored_values_appear_and_change_on_an_open_page(quiet_page: Page, quiet_web: WebServer, queue: str):
+    page, web = quiet_page, quiet_web
+    id = web.submit("sell", queue)
+    session = web.request("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
+    (grant,) = web.request("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
+    page.goto(f"/tasks/{id}")
+    for number, stage in enumerate(["paying", "shipping"]):
+        write = [UUID(id).bytes, int(grant["fence"]), number, HOSTILE, "application/json", f'"{stage}"'.encode()]
+        with Wire(web.brokers) as wire:
+            wire.send(m.Checkpoint(1, UUID(session).bytes, [], [write]))
+            assert wire.receive(1)[0].items == [0]
+        page.locator("[data-live=values]", has_text=stage).wait_for()
+    assert page.locator("main img").count() == 0
+    web.request("POST", f"/tasks/{id}/cancel", {"grace": 0})
 
 
 def start_durable_task(web: WebServer, queue: str, row: bytes, outcome: Outcome, body: Any) -> str:
