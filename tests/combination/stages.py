@@ -13,6 +13,8 @@ from tests.combination.setup import Setup
 from tests.combination.triggers import Triggers
 from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
+from tq.model.value_record import find_write
+from tq.protocol.messages import Remember
 from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 
@@ -22,7 +24,11 @@ SLOTS = 20
 
 
 class TriggeredCrashes(CrashInjector):
-    """Kills a worker before each write of the task that the triggers choose, except the write after a crash."""
+    """Kills a worker before each write of the task that the triggers choose.
+
+    After a crash, it lets writes through until one is not a stored value. Values do not reset the task's crash count,
+    so the task would otherwise become dead.
+    """
 
     def __init__(self, triggers: Triggers) -> None:
         super().__init__(0)
@@ -31,14 +37,19 @@ class TriggeredCrashes(CrashInjector):
 
     def count_writes(self, messages) -> bool:
         before = self.count
-        super().count_writes([message for message in messages if self._concerns_task(message)])
-        if self.count == before:
+        writes = [message for message in messages if self._concerns_task(message)]
+        super().count_writes(writes)
+        if self.count == before or (self._has_just_crashed and all(map(_has_only_values, writes))):
             return False
         self._has_just_crashed = self._triggers.is_due("write") and not self._has_just_crashed
         return self._has_just_crashed
 
     def _concerns_task(self, message) -> bool:
         return any(item[0] == self.task_id for item in getattr(message, "items", ()))
+
+
+def _has_only_values(message) -> bool:
+    return isinstance(message, Remember) and all(find_write(row) for _id, _fence, _number, row, *_ in message.items)
 
 
 class SimulatedStage:
