@@ -96,7 +96,7 @@ MUTANTS = (
         "any step result resets the attempt count",
         (
             "worker/durable/step_log.py",
-            "not self._is_attempt_count_settled and not self.is_rerun",
+            "not self._is_attempt_count_settled and self.is_making_progress",
             "not self._is_attempt_count_settled",
         ),
     ),

@@ -179,6 +179,10 @@ class History:
             self._used_run_permissions[number] = self.run_permissions.pop(number)
         return self._used_run_permissions.get(number)
 
+    def has_inserted_calls_before(self, entry: Entry) -> bool:
+        """Return whether new calls have run before ``entry`` with an operator's permission."""
+        return any(permission.position == entry.number for permission in self._used_run_permissions.values())
+
     def _next_event(self) -> int:
         """Return the next position in the order in which operations started and ended."""
         self._events += 1

@@ -353,6 +353,17 @@ class StepLog:
         return self.sequencer.is_verifying_code or bool(self.sequencer.matcher.unmatched)
 
     @property
+    def is_making_progress(self) -> bool:
+        """Whether this run has caught up with the earlier runs, so that its waits and records count as progress.
+
+        Calls that an operator has inserted are progress too, although recorded steps still follow them.
+        """
+        if self.sequencer.is_verifying_code:
+            return False
+        oldest = next(iter(self.sequencer.matcher.unmatched.values()), None)
+        return oldest is None or self.history.has_inserted_calls_before(oldest)
+
+    @property
     def has_earlier_run_passed(self) -> bool:
         """Whether an earlier run has got past this point, so that a call without a record was not in its code.
 
@@ -424,7 +435,7 @@ class StepLog:
             if self.sequencer.is_verifying_code:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
             # The attempt count is reset at most once per run, and only after the replay of earlier runs has ended.
-            is_first_progress = continues and not self._is_attempt_count_settled and not self.is_rerun
+            is_first_progress = continues and not self._is_attempt_count_settled and self.is_making_progress
             self._is_attempt_count_settled |= is_first_progress
             self.has_progressed |= is_first_progress
             self.waits.last_active_ms = self.now_ms

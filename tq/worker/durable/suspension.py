@@ -208,7 +208,7 @@ class WaitTracker:
         with self._lock:
             if channel is not None and self.is_only_waiting() and self._should_suspend(channel):
                 # Waiting for limits uses no attempt, so a run without progress must report an ordinary wait instead.
-                self.is_limited = bool(self.limit_lines.opening_times_ms()) and not step_log.is_rerun
+                self.is_limited = bool(self.limit_lines.opening_times_ms()) and step_log.is_making_progress
                 self.suspension = self._build_suspension()
                 channel.suspend(step_log.context)
         step_log.check_open()
@@ -314,10 +314,8 @@ class WaitTracker:
         if opening_times_ms:
             opens_in_ms = opening_times_ms[0] - self._step_log.now_ms
             wake_times_ms.append(self._step_log.log_ms + max(OVERFLOW_RECHECK_MS, opens_in_ms))
-        # The run counts as progress only if it got past all recorded steps. `is_rerun` means that it is still
-        # replaying.
-        has_replayed_history = not self._step_log.is_rerun
-        return _suspension_body(ids, min(wake_times_ms, default=None), signals, has_progressed=has_replayed_history)
+        until_ms = min(wake_times_ms, default=None)
+        return _suspension_body(ids, until_ms, signals, has_progressed=self._step_log.is_making_progress)
 
     def children_to_cancel(self) -> list[Any] | None:
         """List the child tasks that must be cancelled along with this task, or return None if there are none.

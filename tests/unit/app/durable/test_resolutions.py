@@ -99,6 +99,13 @@ def test_run_new_runs_an_inserted_call_once(kind: str) -> None:
         assert task.resolve("run-new") == [("do", 2), ("value", 3), ("undo", 2)]
 
 
+def test_waits_in_inserted_code_do_not_use_up_attempts() -> None:
+    with deploy(lambda r: r.step(1), lambda r: [*(sleep(10) for _ in range(8)), r.step(1)][-1]) as task:
+        while task.handle.status().divergence:
+            task.resolve("run-new")
+        assert task.effects == [("do", 1), ("value", 1), ("undo", 1)]
+
+
 @pytest.mark.parametrize("kind", ["step", "child with undo"])
 def test_skip_keeps_the_compensation_of_a_removed_call(kind: str) -> None:
     with deploy(lambda r: (r.a.receive(), CALLS[kind](r, 1))[0], lambda r: r.a.receive()) as task:
