@@ -71,12 +71,13 @@ LOG_SHOWN_MAX = 30
 class Scenario:
     """The run for one seed, from empty disks to the final checks."""
 
-    def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> None:
+    def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> None:
         """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
 
         The seed also selects the features to exercise. One seed in five changes the cluster's membership, one in three
         ends with retention, and one in two runs durable tasks that receive signals. The others use named limits.
-        Even seeds use stored values, and odd seeds use batches and completion hooks.
+        Even seeds use stored values, and odd seeds use batches and completion hooks, unless ``is_old_format`` says that
+        the cluster would reject their workers.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -116,7 +117,7 @@ class Scenario:
                 ValueReader(self.workload, "v1"),
                 ValueWriter(self.workload, "v2"),
             ]
-        else:
+        elif not is_old_format:
             self.actors += [
                 ItemSubmitter(self.workload, "i1", may_purge=seed % 3 != 1),  # See the housekeeper below.
                 *[BatchWorker(self.workload, f"b{number}") for number in range(2)],
@@ -316,12 +317,12 @@ class Scenario:
         ]
 
 
-def play(seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> Scenario:
+def play(seed: int, story_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> Scenario:
     """Run and check the scenario for ``seed``. Any exception gets notes with the seed and the most recent faults.
 
     Raises ``AssertionError`` if a guarantee is violated. Other exceptions are bugs in the broker or the simulator.
     """
-    scenario = Scenario(seed, story_ms, size)
+    scenario = Scenario(seed, story_ms, size, is_old_format=is_old_format)
     try:
         scenario.play()
         violations = scenario.find_violations()

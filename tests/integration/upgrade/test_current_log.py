@@ -79,7 +79,7 @@ def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatc
         FormatGate, "supported_range", lambda _self: [1, old.release.formats]
     )  # as if the cluster still had an old node
     monkeypatch.setattr("tq.sim.scenario.purge_under_faults", purge_in_the_old_format)
-    cluster = play(seed).cluster
+    cluster = play(seed, is_old_format=True).cluster
     broker = next(iter(cluster.hosts.values())).broker
     assert broker is not None
     settings = broker.replica.applier.machine.settings

@@ -17,7 +17,6 @@ from tq.model import cbor
 from tq.sim.checkers.ledgers import RESOLUTION, RUN, SIGNAL
 from tq.sim.scenario import Scenario
 from tq.sim.scenario import play as play_scenario
-from tq.sim.workload.batches import BatchWorker, ItemSubmitter
 from tq.statemachine.commands import Op
 
 SHORT_SEEDS = range(20 if os.environ.get("TQ_LONG") else 12)
@@ -98,12 +97,7 @@ def test_special_command_is_simulated(op: Op, monkeypatch: pytest.MonkeyPatch):
     newest_format, names_max = SPECIAL_COMMANDS[op]
     monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, newest_format])
     monkeypatch.setattr(limits, "NAMES_MAX", names_max)
-    scenario = Scenario(5, 2_000)
-    # Batches and hooks need the newest format, so their tasks would never finish.
-    scenario.actors = [actor for actor in scenario.actors if not isinstance(actor, ItemSubmitter | BatchWorker)]
-    scenario.play()
-    assert not scenario.find_violations()
-    assert op in committed_commands(scenario)
+    assert op in committed_commands(play_scenario(5, 2_000, is_old_format=True))
 
 
 def test_same_seed_gives_same_run():

@@ -98,6 +98,7 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
         prometheus = Prometheus(network, folder, keys)
 
         def work(client: Client) -> None:
+            client.set_limit("api", rate="5/s")
             pending = client.submit("nobody.does.it", b"")
             client.submit("echo", b"", delay=3_600)
             client.wait(client.submit("echo", b"").id)  # A rate needs a sample from before the second task.
