@@ -2,7 +2,7 @@
 
 A limit answers one question: from when is it open? A start is charged in full as soon as the limit is open, even into
 debt, so a large cost never waits for more capacity than a small one. The debt is stored in units instead of as a time,
-so that it keeps its meaning when the value changes. A rate pays it off only for the time during which that rate applies.
+so that it keeps its meaning when the value changes. A rate pays it off only while that rate applies.
 
 The state does not depend on the kind. Every charge counts as running, even while the name is undeclared, so a
 concurrency that is declared later starts with the right count.
