@@ -134,7 +134,7 @@ class LimitView(LimitState):
     """A named limit. ``running``, ``waiting`` and the totals include all keys.
 
     Attributes:
-        kind: None if tasks use the name, but nobody has declared or set it.
+        kind: None if tasks use the limit, but it has neither a declaration nor an override.
         declared: The value in the workers' code.
         workers: The number of sessions that declare the limit.
     """

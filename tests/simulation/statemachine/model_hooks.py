@@ -80,7 +80,7 @@ class Hooks:
         self.delete_obsolete()
 
     def delete_obsolete(self) -> None:
-        """Delete the hooks that nobody declares, if an open session shows that the code no longer has them."""
+        """Delete undeclared hooks if an open session shows that the code no longer has them."""
         for id, session in self.model.sessions.items():
             for (type_, queue), versions in list(self.routes.items()):
                 is_served = type_ in session.types and queue in session.queues

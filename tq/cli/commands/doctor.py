@@ -221,7 +221,7 @@ def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
 
 
 def _check_limits(client: Any) -> Iterator[Row]:
-    """Yield a problem for each limit that tasks use but nobody has declared, because such a name limits nothing."""
+    """Yield a problem for each undeclared limit that tasks use, because the broker does not enforce it."""
     try:
         limits = client.limits()
     except (PermissionDenied, Unsupported):  # The API key may not list limits, or the broker has none.
@@ -232,7 +232,7 @@ def _check_limits(client: Any) -> Iterator[Row]:
     for limit in limits:
         if limit.kind is None:
             text = (
-                f"Tasks use the limit {limit.name}, but no worker declares it, so it limits nothing. Check the spelling, "
+                f"Tasks use the limit {limit.name}, but no worker declares it, so it is not enforced. Check the spelling, "
                 f"declare it with `app.limit`, or run `{quote_command('tq limits set {} --rate RATE', limit.name)}`"
             )
             yield _build_finding(None, "limits", text, is_problem=True)

@@ -38,7 +38,7 @@ class LimitInfo:
 
     Attributes:
         name: The limit's name.
-        kind: ``rate``, ``concurrency`` or ``quota``, or None if tasks use a name that nobody has declared.
+        kind: ``rate``, ``concurrency`` or ``quota``, or None if the limit is undeclared.
         value: The value in effect, such as ``"100/s"``.
         source: ``code`` or ``override``.
         declared: The value in the workers' code.
@@ -180,7 +180,7 @@ class LimitOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            The updated limit, or None if nobody declares it and no task needs it.
+            The updated limit, or None if it is undeclared and unused.
 
         Raises:
             NotFound: The limit does not exist.

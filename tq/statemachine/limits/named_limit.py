@@ -44,7 +44,7 @@ class NamedLimit:
     """The state of a named limit or of one key.
 
     Attributes:
-        value: The value in effect, or None if the limit is undeclared and therefore limits nothing.
+        value: The value in effect, or None if the limit is undeclared and therefore not enforced.
         override: The value that an operator has set for this key, as ``[kind, text]``.
         head_count: As in ``KeyLimit``, like ``elsewhere_count`` and ``timer_ms``.
         waiting: The pending tasks and open requests that need the limit. ``requests`` counts only the latter.
