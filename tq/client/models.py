@@ -105,7 +105,8 @@ class Changed:
     @classmethod
     def of(cls, id: bytes, item: Sequence[Any]) -> Changed:
         """Decode the ``[state, error]`` pair that the broker returned for the task ``id``."""
-        return cls(to_text(id), state_name(item[0]), decode_error(item[1]))
+        state, error, *_ = item
+        return cls(to_text(id), state_name(state), decode_error(error))
 
 
 @attrs.frozen

@@ -201,7 +201,8 @@ def check_uses(field: str, value: Any) -> tuple[LimitUse, ...]:
     for item in value:
         if not isinstance(item, list | tuple) or len(item) != len(LimitUse._fields):
             raise InvalidRequest.of(field, item, "each item must be [name, key, cost]")
-        name, key, cost = check_limit_name(f"{field}.name", item[0]), check_limit_key(f"{field}.key", item[1]), item[2]
+        name, key, cost = item
+        name, key = check_limit_name(f"{field}.name", name), check_limit_key(f"{field}.key", key)
         if type(cost) is not int or not 0 <= cost <= limits.LIMIT_UNITS_MAX:
             raise InvalidRequest.of(f"{field}.cost", cost, f"must be an integer from 0 to {limits.LIMIT_UNITS_MAX:,}")
         if name in uses:

@@ -29,6 +29,7 @@ from tq.model.divergence import FIRST_DURABLE_KIND, RESOLUTION_KIND
 from tq.model.signal_record import SIGNAL_KIND
 
 KEY_BYTES = 16
+KIND_OFFSET = 1  # The byte of an encoded record that holds its kind.
 REPEATED_NAMES_MAX = 20
 NOT_A_TIMEOUT = -1  # The ``timeout_depth`` of a call that was cancelled for another reason.
 _NO_DURATION = 0  # The ``ms`` field of a record that does not measure a running time.
@@ -266,7 +267,7 @@ def with_extras(row: bytes, **extras: Any) -> bytes:
     count = row[0] - _ARRAY_HEADER
     # Some kinds of record omit trailing fields that have their default values. Write those fields out first, because
     # older versions would mistake the map for the first omitted field.
-    padding = _OPTIONAL_FIELDS.get((row[1], count), ())
+    padding = _OPTIONAL_FIELDS.get((row[KIND_OFFSET], count), ())
     fields = cbor.dumps({_EXTRAS[name]: value for name, value in extras.items()})
     return b"".join((cbor.array_header(count + len(padding) + 1), row[1:], *map(cbor.dumps, padding), fields))
 

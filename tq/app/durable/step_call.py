@@ -35,7 +35,7 @@ from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.enums import STEP_HEADER
 from tq.model.positions import FAIL_ERROR
-from tq.model.step_record import Kind, StepRecord
+from tq.model.step_record import KIND_OFFSET, Kind, StepRecord
 from tq.util.event_loop import current_loop_library
 from tq.verdicts import Fatal, Stopped, parts_of
 from tq.worker.attempts.outcomes import outcome_of_error
@@ -474,9 +474,8 @@ class DurableOperation(Call):
         ``undo`` is an encoded compensation task to store with the record. A new record can count as progress, which
         resets the task's attempt count. Pass ``continues=False`` to prevent that. ``extras`` are further fields.
         """
-        # The second byte of an encoded record is its kind. A sleep gets no record when it ends, so `perform` must know
-        # that this is one in order to note its end separately.
-        self._is_sleeping = record[1] == Kind.SLEEP
+        # A sleep gets no record when it ends, so `perform` must note its end separately.
+        self._is_sleeping = record[KIND_OFFSET] == Kind.SLEEP
         self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
     def _extras(self) -> dict[str, Any]:

@@ -57,7 +57,8 @@ class LimitHandlers:
         check_range("items", len(message.items), 1, limits.BATCH_TASKS_MAX)
         leadership, settlements = self._leadership, [Settlement(*item) for item in message.items]
         leadership.leases.touch(message.session)
-        check_queues(requester, [item.pause[0] for item in settlements if item.pause is not None])
+        pauses = [item.pause for item in settlements if item.pause is not None]
+        check_queues(requester, [name for name, _key, _duration_ms in pauses])
         hidden = find_hidden_leases(self._replica.txn, leadership.leases, requester, message.items)
         visible = [item for position, item in enumerate(message.items) if position not in hidden]
         for id, fence, number, *_ in visible:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 import typer
@@ -175,7 +176,7 @@ def _print_task(
     if info.members is not None:
         groups.print_group(env, info, row)
         return
-    row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
+    row["error"] = _format_error(info.error) if info.error else None
     # A durable task has a divergence if it is paused because its code no longer matches its step history.
     row["divergence"] = info.divergence and info.divergence.message
     row["running_steps"] = ", ".join(
@@ -242,7 +243,7 @@ def _print_errors(info: Any, verbose: bool) -> None:
     """
     for attempt in info.history:
         if attempt.error:
-            echo_line(f"  {_format_error(attempt)}")
+            echo_line(f"  {_format_error(attempt.error)}")
             if verbose:
                 for line in AttemptError.decode(attempt.error).traceback.splitlines():
                     echo_line(f"  | {line}")
@@ -264,7 +265,7 @@ def _print_for_terminal(env: CliEnv, info: Any, row: dict[str, Any], verbose: bo
         return
     render.print_styled(env)
     attempt_rows = [
-        {**render.to_json(attempt), "took": _format_duration(attempt), "error": _format_error(attempt)}
+        {**render.to_json(attempt), "took": _format_duration(attempt), "error": _format_error(attempt.error)}
         for attempt in info.history
     ]
     render.print_rows(env, Format.TABLE, attempt_rows, ATTEMPT_COLUMNS if verbose else ATTEMPT_COLUMNS[:-1])
@@ -278,9 +279,10 @@ def _format_duration(attempt: Any) -> str:
     return times.format_duration(attempt.ended_at - attempt.started_at) if has_times else ""
 
 
-def _format_error(attempt: Any) -> str:
-    """Format an attempt's ``(type, message, traceback)`` error as ``type: message``, or return an empty string."""
-    return ": ".join(part for part in (attempt.error or ())[:2] if part)
+def _format_error(error: Sequence[str] | None) -> str:
+    """Format an error as ``type: message``, or return an empty string for no error."""
+    decoded = AttemptError.decode(error or ())
+    return ": ".join(part for part in (decoded.type, decoded.message) if part)
 
 
 def format_progress(progress: Any) -> str:

@@ -17,6 +17,7 @@ import typer
 from tq.cli import times
 from tq.cli.base import CliEnv, Format
 from tq.cli.console import can_encode, echo, echo_fields, escape_line, print_message, sanitize, sanitize_json, wrap_text
+from tq.model.views import AttemptError
 
 if TYPE_CHECKING:
     from tq.cli.output.table import Column
@@ -196,8 +197,9 @@ def format_short_error(error: Sequence[str] | None) -> str:
     """Format an error as ``Class: message`` without the class's module, or return an empty string for no error."""
     if not error:
         return ""
-    class_name, message = error[0].rpartition(".")[2], error[1] if len(error) > 1 else ""
-    return f"{class_name}: {message}" if message else class_name
+    decoded = AttemptError.decode(error)
+    _module, _dot, class_name = decoded.type.rpartition(".")
+    return f"{class_name}: {decoded.message}" if decoded.message else class_name
 
 
 def bytes_to_json(value: bytes | None) -> Any:

@@ -115,6 +115,7 @@ class Renderer:
             command=build_cli_command,
             count_workers=count_workers,
             log_url=self._build_log_url,
+            decode_error=AttemptError.decode,
             split_log=split_log,
             displayed_fields=DISPLAYED_FIELDS,
             status_command=STATUS_COMMAND,

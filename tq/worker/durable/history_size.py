@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tq import limits
 from tq.model import cbor
-from tq.model.step_record import Kind
+from tq.model.step_record import KIND_OFFSET, Kind
 
 
 class HistorySize(NamedTuple):
@@ -38,8 +38,9 @@ class HistorySize(NamedTuple):
 
 
 def add_row(size: HistorySize, row: bytes) -> HistorySize:
-    """Return the size of a history after one more encoded record, whose second byte is its kind."""
-    return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + (row[1] == Kind.BEGUN))
+    """Return the size of a history after one more encoded record."""
+    has_compensation = row[KIND_OFFSET] == Kind.BEGUN
+    return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + has_compensation)
 
 
 def encode_reading(key: bytes, size: HistorySize) -> bytes:
