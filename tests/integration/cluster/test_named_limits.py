@@ -20,15 +20,15 @@ def test_slots_and_waiting_steps_survive_the_death_of_the_leader(sandbox, monkey
 
         holder = limited_app.hold.submit(str(release))
         eventually("the task holds the slot", lambda: count_slot_users() == [(1, 0)], worker)
-        asker = limited_app.ask.submit(str(rejected))
+        caller = limited_app.ask.submit(str(rejected))
         eventually("the step waits for the slot", lambda: count_slot_users() == [(1, 1)], worker)
-        eventually("the step's task frees its worker slot", lambda: asker.status().state == "pending", worker)
+        eventually("the step's task frees its worker slot", lambda: caller.status().state == "pending", worker)
         wait_for_leader(nodes).kill()
         latecomer = limited_app.hold.submit(str(release))
         assert count_slot_users() == [(1, 2)]
         assert not rejected.exists()
         release.touch()
-        assert [handle.result(timeout=60) for handle in (holder, asker, latecomer)] == [None, "called", None]
+        assert [handle.result(timeout=60) for handle in (holder, caller, latecomer)] == [None, "called", None]
         assert count_slot_users() == [(0, 0)]
         (tokens,) = app.client.limits("tokens")
         assert tokens.used == 10, "the first try is refunded, and the second is corrected"

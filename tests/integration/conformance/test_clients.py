@@ -389,9 +389,9 @@ def test_batches_of_outcomes(kind: ClientKind, broker: Broker, queue: str) -> No
             session = await client.register_worker(["t"], [queue])
             one, two, three, four, five, six = await session.claim(6)
             assert await session.release_many([one]) == ["applied"]
-            said = await session.complete_many([(one, b""), (two, b"2")])
-            assert isinstance(said[0], StaleFence)
-            assert said[1] == "applied"
+            responses = await session.complete_many([(one, b""), (two, b"2")])
+            assert isinstance(responses[0], StaleFence)
+            assert responses[1] == "applied"
             assert await session.fail_many([(three, "no")], permanent=True) == ["applied"]
             assert await session.snooze_many([(four, 60)]) == ["applied"]
             await client.cancel(five.id, grace=60)
@@ -545,9 +545,9 @@ def test_progress_checkpoints_and_mixed_reports(kind: ClientKind, broker: Broker
             assert await session.checkpoint_many([(one, b"so"), (two, b"far")]) == ["applied"] * 2
             assert await session.checkpoint(one, b"so far") == "applied"
             items = [released(one), completed(two, b"r", "text/plain"), released((two.id, two.fence - 1))]
-            said = await session.report_many(items)
-            assert said[:2] == ["applied"] * 2
-            assert isinstance(said[2], StaleFence)
+            responses = await session.report_many(items)
+            assert responses[:2] == ["applied"] * 2
+            assert isinstance(responses[2], StaleFence)
             (again,) = await session.claim()
             assert (again.id, again.checkpoint) == (first.id, b"so far")
             assert (await client.get(second.id)).result == b"r"

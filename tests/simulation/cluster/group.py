@@ -81,7 +81,7 @@ class Member:
         label: Its name and disk generation.
         incarnation: The identity of its disk.
         admitted_index: The index of the entry that admits it, or None if that is not known yet.
-        told: The members' incarnations, as provided to it before it has a log.
+        known_incarnations: The members' incarnations, as provided to it before it has a log.
     """
 
     def __init__(self, name: str, random: SeededRandom, generation: int = 0) -> None:

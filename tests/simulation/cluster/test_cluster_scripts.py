@@ -103,8 +103,8 @@ def started(seed: int = 1, size: int = 3) -> SimCluster:
 
 def leader_and_followers(cluster: SimCluster) -> tuple[str, str, str]:
     leader = cluster.elect()
-    near, other = sorted(cluster.followers())
-    return leader, near, other
+    follower, other = sorted(cluster.followers())
+    return leader, follower, other
 
 
 def assert_replicas_equal(cluster: SimCluster) -> None:
@@ -155,17 +155,17 @@ def test_cluster_forms_despite_power_loss_at_each_step():
 
 def test_node_with_lost_disk_is_not_admitted():
     cluster = started()
-    _leader, near, _other = leader_and_followers(cluster)
-    cluster.kill(near)
-    host = cluster.hosts[near]
+    _leader, follower, _other = leader_and_followers(cluster)
+    cluster.kill(follower)
+    host = cluster.hosts[follower]
     host.disk = SimDisk()
     host.synced_entries = SyncedEntries()
-    assert cluster.start(near)
+    assert cluster.start(follower)
     cluster.run(3_000)
     assert host.broker is None, "it votes again under its old name"
     assert host.peers is not None
     assert "cannot rejoin the cluster, because its data directory" in host.peers.refusals[0]
-    ScriptClient(cluster, cluster.elect_among(near)).submit(1)
+    ScriptClient(cluster, cluster.elect_among(follower)).submit(1)
 
 
 # ---- leaders change ------------------------------------------------------------------------------------
@@ -174,8 +174,8 @@ def test_node_with_lost_disk_is_not_admitted():
 @pytest.mark.parametrize("how", ["kill", "power", "cut"])
 def test_leader_change_causes_short_pause(how):
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     script_client.submit(1)
     duration_ms = fail(cluster, leader, how)
     assert duration_ms < FAIL_OVER_MS
@@ -193,10 +193,10 @@ def test_exited_leader_is_replaced_before_election_timeout(seed, election_ms, he
     cluster.start_all()
     cluster.elect()
     cluster.run(1_500)  # A connection that has lasted this long reconnects immediately
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     term = cluster.broker(leader).node.term
     assert fail(cluster, leader, "kill") < election_ms[0] / 3
-    assert cluster.broker(near).node.term == term + 1
+    assert cluster.broker(follower).node.term == term + 1
     assert_replicas_equal(cluster)
 
 
@@ -205,10 +205,10 @@ def test_request_without_leader_is_held_then_processed(seed):
     """The client does not have to retry, because the request is held until the new leader is ready."""
     cluster = started(seed)
     cluster.run(1_500)
-    leader, near, other = leader_and_followers(cluster)
-    clients = [ScriptClient(cluster, near), ScriptClient(cluster, other)]
+    leader, follower, other = leader_and_followers(cluster)
+    clients = [ScriptClient(cluster, follower), ScriptClient(cluster, other)]
     cluster.kill(leader)
-    cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
+    cluster.run_until(lambda: cluster.broker(follower).node.leader_id is None, 1_000, "it knows that nobody leads")
     request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number, script_client in enumerate(clients)]
     for script_client, rid in zip(clients, request_ids, strict=True):
         assert script_client.answer(rid, ELECTION_MS[0]).items == [0]
@@ -218,11 +218,11 @@ def test_request_without_leader_is_held_then_processed(seed):
 def test_held_request_is_rejected_if_no_leader_is_elected():
     cluster = started()
     cluster.run(1_500)
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     cluster.kill(leader)
     cluster.kill(other)
-    cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
+    cluster.run_until(lambda: cluster.broker(follower).node.leader_id is None, 1_000, "it knows that nobody leads")
     rid = script_client.ask(m.SubmitTask, [task(1)])
     with pytest.raises(NotLeader):
         script_client.answer(rid, 1_100)
@@ -250,14 +250,14 @@ def test_repeated_connection_resets_do_not_change_leader():
 def test_stopping_follower_relays_pending_responses(seed):
     """Otherwise its clients would receive an unknown outcome."""
     cluster = started(seed)
-    _leader, near, _other = leader_and_followers(cluster)
-    script_client, worker = ScriptClient(cluster, near), ScriptClient(cluster, near)
+    _leader, follower, _other = leader_and_followers(cluster)
+    script_client, worker = ScriptClient(cluster, follower), ScriptClient(cluster, follower)
     parked = worker.ask_claim(worker.register(), wait_ms=30_000)
     cluster.network.delay_ms = (20, 60)
     request_ids = [script_client.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
     cluster.run(5)
     started_ms = cluster.now_ms
-    cluster.stop(near)
+    cluster.stop(follower)
     assert [script_client.client.answers[rid].TYPE for rid in request_ids] == [m.SubmitReply.TYPE] * 20
     assert cluster.now_ms - started_ms < 1_000, "it does not wait for the claim that is parked"
     assert not worker.has(parked)
@@ -269,13 +269,13 @@ def test_stopping_follower_relays_pending_responses(seed):
 def test_restarted_node_accepts_requests_immediately(seed, how):
     """The peers have backed off to one attempt a second. A connection from the node ends that backoff."""
     cluster = started(seed)
-    leader, near, _other = leader_and_followers(cluster)
-    (cluster.kill if how == "kill" else cluster.lose_power)(near)
+    leader, follower, _other = leader_and_followers(cluster)
+    (cluster.kill if how == "kill" else cluster.lose_power)(follower)
     cluster.run(7_000 + 100 * seed)
-    assert near not in cluster.hosts[leader].reachable
-    assert cluster.start(near)
+    assert follower not in cluster.hosts[leader].reachable
+    assert cluster.start(follower)
     cluster.run(3 * HEARTBEAT_MS)  # Wait until it is connected in both directions and has found the leader
-    ScriptClient(cluster, near).submit(1)
+    ScriptClient(cluster, follower).submit(1)
     assert_replicas_equal(cluster)
 
 
@@ -301,8 +301,8 @@ def fail(cluster: SimCluster, leader: str, how: str) -> int:
 @pytest.mark.parametrize("how", ["kill", "pause", "cut"])
 def test_waiting_claim_at_follower_continues_with_new_leader(how):
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(200)
@@ -323,7 +323,7 @@ def test_waiting_claim_at_follower_continues_with_new_leader(how):
 def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     """The other nodes may have accepted tasks since the partition began."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     worker = ScriptClient(cluster, leader)
     session = worker.register()
     assert worker.claim(session, 1) == []
@@ -334,7 +334,7 @@ def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     with pytest.raises(NotLeader):
         worker.answer(claim)
     cluster.run_until(lambda: cluster.leader() not in (None, leader), 5_000, "another one leads")
-    new = ScriptClient(cluster, near)
+    new = ScriptClient(cluster, follower)
     new.submit(1)
     assert len(new.claim(session, 2)) == 1
     assert_replicas_equal(cluster)
@@ -360,8 +360,8 @@ def test_waiting_claim_at_old_leader_is_redirected():
 def test_in_flight_submission_is_unknown_and_safe_to_resend():
     """The leader is partitioned with the entry, so the other nodes' logs decide the outcome."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    at_leader, at_follower = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    at_leader, at_follower = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     cluster.network.isolate(leader, cluster.hosts)
     direct = at_leader.ask(m.SubmitTask, [task(1)])
     relayed = at_follower.ask(m.SubmitTask, [task(2)])
@@ -379,7 +379,7 @@ def test_in_flight_submission_is_unknown_and_safe_to_resend():
 def test_overwritten_submission_has_unknown_outcome():
     """The old leader pauses with the entry in flight, and resumes to find another entry at that index."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     old = ScriptClient(cluster, leader)
     cluster.network.isolate(leader, cluster.hosts)
     rid = old.ask(m.SubmitTask, [task(1)])
@@ -389,23 +389,23 @@ def test_overwritten_submission_has_unknown_outcome():
     cluster.network.heal()
     cluster.run(1_000)
     cluster.elect()
-    ScriptClient(cluster, near).submit(2)
+    ScriptClient(cluster, follower).submit(2)
     cluster.hosts[leader].is_paused = False
     with pytest.raises(BrokerUnavailable):
         old.answer(rid)
     cluster.elect()
-    assert ScriptClient(cluster, near).submit(1).items == [0]
+    assert ScriptClient(cluster, follower).submit(1).items == [0]
     assert_replicas_equal(cluster)
 
 
 def test_resent_committed_submission_is_duplicate():
     """The leader dies after replicating the entry but before responding."""
     cluster = started()
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     last = cluster.committed.last_index
     rid = script_client.ask(m.SubmitTask, [task(1)])
-    followers = [cluster.broker(name).node for name in (near, other)]
+    followers = [cluster.broker(name).node for name in (follower, other)]
     cluster.run_until(lambda: any(node.journal.durable_index > last for node in followers), 1_000, "one of them has it")
     cluster.hosts[leader].is_paused = True  # The second copy is in flight, and the leader receives no acknowledgement
     cluster.run_until(lambda: all(node.journal.durable_index > last for node in followers), 1_000, "both have it")
@@ -421,8 +421,8 @@ def test_resent_committed_submission_is_duplicate():
 def test_follower_leaves_decisions_to_leader():
     """Without a leader or quorum, a request fails promptly with NOT_LEADER and has no effect."""
     cluster = started()
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     cluster.kill(leader)
     cluster.kill(other)
     cluster.run(2_000)
@@ -440,8 +440,8 @@ def test_follower_leaves_decisions_to_leader():
 
 def test_pause_through_follower_survives_leader_change():
     cluster = started()
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     settings = script_client.call(m.SetQueue, b"a" * 16, "default", {"paused": True, "max_length": 1}, "ana").settings
     script_client.submit(1)
     cluster.kill(leader)
@@ -467,8 +467,8 @@ def test_pause_through_follower_survives_leader_change():
 def test_partitioned_leader_serves_no_linearizable_read():
     """The node still considers itself the leader, but its response would be stale."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    old, new = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    old, new = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     new.submit(1)
     cluster.network.isolate(leader, cluster.hosts)
     linear = old.ask(m.GetTask, task_id(1), 0, 0, True)
@@ -498,9 +498,9 @@ def test_leader_serves_linearizable_reads_after_network_delay():
 
 def test_a_follower_waits_for_the_index_that_a_client_has_seen():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
-    cluster.network.isolate(near, cluster.hosts)
+    leader, follower, _other = leader_and_followers(cluster)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
+    cluster.network.isolate(follower, cluster.hosts)
     index = writer.submit(1).index
     waiting = [
         reader.ask(m.GetTask, task_id(1), 0, index),
@@ -517,8 +517,8 @@ def test_a_follower_waits_for_the_index_that_a_client_has_seen():
 
 def test_wait_at_follower_returns_when_task_finishes():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker, reader = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     index = worker.submit(1).index
     waiting = reader.ask(m.WaitTask, task_id(1), 30_000, 0, index)
     session = worker.register()
@@ -531,10 +531,10 @@ def test_wait_at_follower_returns_when_task_finishes():
 def test_subscription_resumes_on_lagging_node():
     """The subscriber moves from a node that had applied more, and sees no duplicate or missing event."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    first, second = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    first, second = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     first.call(m.Subscribe)
-    cluster.network.isolate(near, cluster.hosts)
+    cluster.network.isolate(follower, cluster.hosts)
     for number in range(5):
         first.submit(number)
     received = [row for push in first.client.pushes for row in push.events]  # type: ignore[attr-defined]
@@ -552,15 +552,15 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
     cluster.start_all()
-    leader, near, _other = leader_and_followers(cluster)
-    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     index = writer.submit(1).index
     session = writer.register()
     (grant,) = writer.claim(session)
     reader.call(m.Subscribe)
     reader.call(m.GetTask, task_id(1), 0, index)
     ends = reader.ask(m.WaitTask, task_id(1), 30_000, 0)
-    cluster.network.isolate(near, cluster.hosts)
+    cluster.network.isolate(follower, cluster.hosts)
     writer.report(session, complete(grant))
     for number in range(2, 40):
         index = writer.call(m.SubmitTask, [task(number, payload=bytes(500))]).index
@@ -581,18 +581,18 @@ def test_subscriber_on_catching_up_node_receives_new_events():
     """Events from the node's downtime are not delivered, although the node only applies them now."""
     cluster = SimCluster(1)
     cluster.start_all()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     writer = ScriptClient(cluster, leader)
-    cluster.network.isolate(near, cluster.hosts)
+    cluster.network.isolate(follower, cluster.hosts)
     for number in range(1, 30):
         writer.submit(number, payload=bytes(100_000))
     cluster.run(6_000)
     cluster.network.heal()
-    behind = cluster.broker(near)
+    behind = cluster.broker(follower)
     cluster.run_until(
         lambda: (behind.node.leader_commit or 0) > behind.applied_index, 5_000, "it hears how far others are"
     )
-    listener = ScriptClient(cluster, near)
+    listener = ScriptClient(cluster, follower)
     assert behind.applied_index < writer.last_index, "it has caught up already: nothing is tried here"
     listener.call(m.Subscribe)
     index = writer.submit(30).index
@@ -607,33 +607,33 @@ def test_node_is_ready_after_catching_up():
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
     cluster.start_all()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     cluster.run_until(lambda: all(cluster.broker(name).is_ready for name in cluster.hosts), 2_000, "all are ready")
     writer = ScriptClient(cluster, leader)
-    cluster.network.isolate(near, cluster.hosts)
+    cluster.network.isolate(follower, cluster.hosts)
     for number in range(1, 20):  # Few entries, but each could hold a thousand tasks
         writer.submit(number, payload=bytes(500))
     cluster.run(6_000)
-    assert not cluster.broker(near).is_ready
-    cluster.hosts[near].disk.fill_after(5_000)  # The snapshot does not fit, so the node keeps lagging
+    assert not cluster.broker(follower).is_ready
+    cluster.hosts[follower].disk.fill_after(5_000)  # The snapshot does not fit, so the node keeps lagging
     cluster.network.heal()
-    cluster.run_until(lambda: cluster.broker(near).node.leader_id == leader, 5_000, "it knows its leader")
+    cluster.run_until(lambda: cluster.broker(follower).node.leader_id == leader, 5_000, "it knows its leader")
     for _ in range(20):
         cluster.run(100)
-        assert not cluster.broker(near).is_ready
+        assert not cluster.broker(follower).is_ready
     assert cluster.broker(leader).is_ready
-    cluster.hosts[near].disk.clear_faults()
-    cluster.run_until(lambda: cluster.broker(near).is_ready, 5_000, "it is ready")
-    assert cluster.broker(near).applied_index >= writer.last_index
+    cluster.hosts[follower].disk.clear_faults()
+    cluster.run_until(lambda: cluster.broker(follower).is_ready, 5_000, "it is ready")
+    assert cluster.broker(follower).applied_index >= writer.last_index
 
 
 def test_starting_node_is_not_ready_until_it_has_accepted_tasks():
     """This holds with the same leader, and with a new leader that has yet to learn the commit index."""
     cluster = SimCluster(1)
     cluster.start_all()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     writer = ScriptClient(cluster, leader)
-    cluster.kill(near)
+    cluster.kill(follower)
     for number in range(1, 4):
         writer.submit(number, payload=bytes(100_000))
 
@@ -644,8 +644,8 @@ def test_starting_node_is_not_ready_until_it_has_accepted_tasks():
         assert broker.applied_index >= writer.last_index
         return True
 
-    cluster.start(near)
-    cluster.run_until(lambda: is_ready(near), 5_000, "the one that was away is ready")
+    cluster.start(follower)
+    cluster.run_until(lambda: is_ready(follower), 5_000, "the one that was away is ready")
     for name in cluster.hosts:
         cluster.kill(name)
     cluster.start_all()
@@ -657,32 +657,32 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
     cluster.start_all()
-    leader, near, _other = leader_and_followers(cluster)
-    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     index = writer.submit(1).index
     reader.call(m.GetTask, task_id(1), 0, index)
-    cluster.network.isolate(near, cluster.hosts)
+    cluster.network.isolate(follower, cluster.hosts)
     for number in range(2, 40):
         writer.submit(number, payload=bytes(500))
         cluster.run(20)
     cluster.run(6_000)
-    cluster.hosts[near].disk.fill_after(10_000)
+    cluster.hosts[follower].disk.fill_after(10_000)
     cluster.network.heal()
     cluster.elect()
 
     def shown() -> dict[str, Any]:
         nodes = writer.call(m.ClusterStatus).status["nodes"]
-        return {node["id"]: node for node in nodes}[near]
+        return {node["id"]: node for node in nodes}[follower]
 
     cluster.run_until(
-        lambda: cluster.broker(near).node.incoming_snapshot.rejection is not None, 5_000, "it is sent one"
+        lambda: cluster.broker(follower).node.incoming_snapshot.rejection is not None, 5_000, "it is sent one"
     )
     assert "are free" in shown()["snapshot_refused"]
     assert shown()["snapshot"].startswith("receives: 0 of")
-    assert ScriptClient(cluster, near).state(1) == "pending"
-    ScriptClient(cluster, near).submit(50)  # The submission is relayed to the leader
+    assert ScriptClient(cluster, follower).state(1) == "pending"
+    ScriptClient(cluster, follower).submit(50)  # The submission is relayed to the leader
     assert cluster.installations == 0
-    cluster.hosts[near].disk.clear_faults()
+    cluster.hosts[follower].disk.clear_faults()
     assert_replicas_equal(cluster)
     assert cluster.installations == 1
     assert shown()["snapshot_refused"] is None
@@ -693,8 +693,8 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
 
 def test_a_new_leader_gives_each_lease_one_full_term():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.submit(1)
     assert len(worker.claim(session)) == 1
@@ -735,8 +735,8 @@ def test_live_worker_keeps_lease_across_leader_changes():
 @pytest.mark.parametrize("how", ["kill", "power"])
 def test_checkpoint_survives_leader_change(how):
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -760,8 +760,8 @@ def test_checkpoint_survives_leader_change(how):
 
 def test_progress_is_reported_again_to_new_leader():
     cluster = started()
-    leader, near, other = leader_and_followers(cluster)
-    worker, reader = ScriptClient(cluster, near), ScriptClient(cluster, other)
+    leader, follower, other = leader_and_followers(cluster)
+    worker, reader = ScriptClient(cluster, follower), ScriptClient(cluster, other)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -787,8 +787,8 @@ def test_progress_is_reported_again_to_new_leader():
 
 def test_every_node_reports_worker_availability():
     cluster = started()
-    leader, near, other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     clients = [worker, ScriptClient(cluster, other), ScriptClient(cluster, leader)]
     worker.submit(1)
     for script_client in clients:
@@ -804,8 +804,8 @@ def test_every_node_reports_worker_availability():
 
 def test_cancellation_survives_leader_change():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -821,8 +821,8 @@ def test_cancellation_survives_leader_change():
 
 def test_a_cancel_is_pushed_through_the_relay():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -839,15 +839,15 @@ def test_a_cancel_is_pushed_through_the_relay():
 def test_lost_relayed_reply_gives_unknown_outcome():
     """The return connection is reset with the reply in flight, while the forward connection survives."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     rid = script_client.ask(m.SubmitTask, [task(1)])
     last = cluster.committed.last_index
-    cluster.network.cut(leader, near)  # The reply stays buffered in this connection
+    cluster.network.cut(leader, follower)  # The reply stays buffered in this connection
     cluster.run_until(lambda: cluster.committed.last_index > last, 1_000, "it is committed")
     cluster.run(20)
     for wire in cluster.network.connections():
-        if (wire.caller, wire.listener) == (leader, near):
+        if (wire.caller, wire.listener) == (leader, follower):
             cluster.network.lose(wire)
             cluster.network.reset(cluster.now_ms, wire)
     cluster.network.heal()
@@ -859,13 +859,13 @@ def test_lost_relayed_reply_gives_unknown_outcome():
 
 def test_unsendable_relayed_reply_is_resolved_after_reconnect():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
-    cluster.network.cut(leader, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
+    cluster.network.cut(leader, follower)
     for wire in cluster.network.connections():
-        if (wire.caller, wire.listener) == (leader, near):
+        if (wire.caller, wire.listener) == (leader, follower):
             cluster.network.reset(cluster.now_ms, wire)
-    cluster.run_until(lambda: near not in cluster.hosts[leader].reachable, 1_000, "the leader knows")
+    cluster.run_until(lambda: follower not in cluster.hosts[leader].reachable, 1_000, "the leader knows")
     last = cluster.committed.last_index
     rid = script_client.ask(m.SubmitTask, [task(1)])
     cluster.run_until(lambda: cluster.committed.last_index > last, 300, "it is committed")
@@ -881,13 +881,13 @@ def test_unsendable_relayed_reply_is_resolved_after_reconnect():
 def test_long_dead_relay_route_is_abandoned(way):
     """No close or reset arrives, so only a timeout can detect the failure."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     script_client.submit(1)
     if way == "there":
-        cluster.network.cut(near, leader)
+        cluster.network.cut(follower, leader)
     else:
-        cluster.network.cut(leader, near)
+        cluster.network.cut(leader, follower)
     rid = script_client.ask(m.SubmitTask, [task(2)])
     with pytest.raises((BrokerUnavailable, NotLeader)):
         script_client.answer(rid, 8_000)
@@ -896,8 +896,8 @@ def test_long_dead_relay_route_is_abandoned(way):
 
 def test_disconnect_from_follower_cancels_waiting_claim():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
@@ -909,8 +909,8 @@ def test_disconnect_from_follower_cancels_waiting_claim():
 
 def test_undeliverable_grant_is_released_without_counting():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
@@ -933,8 +933,8 @@ def test_undeliverable_grant_is_released_without_counting():
 def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, role, seed):
     """Delays, leases, expiry and deadlines never depend on a single clock, whichever node is the leader."""
     cluster = started(seed)
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     script_client.submit(1, delay_ms=60_000)
     script_client.submit(2, deadline_ms=60_000, expires_in_ms=50_000, priority=1)
     script_client.submit(3)
@@ -956,21 +956,21 @@ def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, role, seed)
 def test_leader_corrects_clock_that_was_wrong_at_startup():
     """The node reported its own time before it had seen other clocks, and must not keep that time."""
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     script_client = ScriptClient(cluster, leader)
     script_client.submit(1, delay_ms=60_000)
-    cluster.kill(near)
-    cluster.hosts[near].clock.jump_wall_ms(HOUR_MS)
-    cluster.network.isolate(near, cluster.hosts)
-    cluster.start(near)
-    ScriptClient(cluster, near)
+    cluster.kill(follower)
+    cluster.hosts[follower].clock.jump_wall_ms(HOUR_MS)
+    cluster.network.isolate(follower, cluster.hosts)
+    cluster.start(follower)
+    ScriptClient(cluster, follower)
     cluster.network.heal()
     cluster.elect()
-    cluster.broker(leader).node.transfer_leadership(near)
-    cluster.run_until(lambda: cluster.leader() == near, 1_000, "it leads")
-    ScriptClient(cluster, near).submit(2)
+    cluster.broker(leader).node.transfer_leadership(follower)
+    cluster.run_until(lambda: cluster.leader() == follower, 1_000, "it leads")
+    ScriptClient(cluster, follower).submit(2)
     cluster.run(1_000)
-    assert ScriptClient(cluster, near).state(1) == "scheduled"
+    assert ScriptClient(cluster, follower).state(1) == "scheduled"
     assert cluster.log_time_ms() < cluster.true_wall_ms + 100
 
 
@@ -980,8 +980,8 @@ def test_leader_corrects_clock_that_was_wrong_at_startup():
 @pytest.mark.parametrize("seed", range(5))
 def test_two_nodes_lose_power_at_once_and_nothing_accepted_is_lost(seed):
     cluster = started(seed)
-    leader, near, other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     for number in range(20):
         script_client.submit(number)
     cluster.run(seed * 7)
@@ -1021,8 +1021,8 @@ def test_all_nodes_lose_power_at_once():
 
 def test_leadership_transfer_loses_no_request():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number in range(20)]
     cluster.run(2)
     assert cluster.broker(leader).leadership.transfer.try_start("a test asks for it")
@@ -1040,8 +1040,8 @@ def test_leadership_transfer_loses_no_request():
 
 def test_shutdown_transfers_leadership_first():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    direct, relayed = ScriptClient(cluster, leader), ScriptClient(cluster, near)
+    leader, follower, _other = leader_and_followers(cluster)
+    direct, relayed = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
     session = direct.register()
     parked = direct.ask_claim(session, wait_ms=30_000)
     cluster.run(50)
@@ -1069,8 +1069,8 @@ def test_unanswered_request_is_detected(monkeypatch):
 
 def test_diverging_apply_results_are_detected():
     cluster = started()
-    leader, near, _other = leader_and_followers(cluster)
-    machine = cluster.broker(near).replica.applier.machine
+    leader, follower, _other = leader_and_followers(cluster)
+    machine = cluster.broker(follower).replica.applier.machine
     apply = machine.apply
 
     def other(index: int, data: bytes) -> Any:
@@ -1118,8 +1118,8 @@ def test_transfer_sends_waiting_workers_a_notice_instead_of_a_redirect():
 
 def test_recalled_claim_keeps_the_tasks_that_it_was_granted():
     cluster = started()
-    _leader, near, _other = leader_and_followers(cluster)
-    worker = ScriptClient(cluster, near)
+    _leader, follower, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, follower)
     session = worker.register()
     worker.submit(1)
     claim = worker.ask_claim(session, 1)
@@ -1150,7 +1150,7 @@ def test_leader_is_elected_when_all_disks_are_slow(sync_ms):
 @pytest.mark.parametrize(("sync_ms", "is_replaced"), [(3_000, False), (60_000, True)])
 def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
     cluster = started_with_syncs((1, 2))
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     host = cluster.hosts[leader]
     host.sync_ms = (sync_ms, sync_ms)
     ScriptClient(cluster, leader).ask(m.SubmitTask, [task(1)])
@@ -1160,7 +1160,7 @@ def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
     assert (cluster.leader() != leader, host.broker.is_ready) == (is_replaced, not is_replaced)
     assert any(connection.protocol.state is State.OPEN for connection in host.broker.connections) != is_replaced
     assert host.node.statistics().election_is_short == is_replaced
-    ScriptClient(cluster, near).submit(2)
+    ScriptClient(cluster, follower).submit(2)
     cluster.run(sync_ms)
     assert host.broker.is_ready
     assert_replicas_equal(cluster)

@@ -18,7 +18,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     run-again NAME new=TASK [rows=0,2]
     remember NAME row= [undo=TASK further number=N fence=N.M] | NAME ...  numbers count by themselves
     leases-expire NAME[@N.M] ...  ·  sessions-end SESSION ...  ·  undos-hold NAME ...
-    cancel NAME ... [grace=10s]  ·  retry|retry-alone|purge NAME ... [op=OPERATION delay=]  ·  tell
+    cancel NAME ... [grace=10s]  ·  retry|retry-alone|purge NAME ... [op=OPERATION delay=]  ·  notify
     job retry|purge OPERATION [state= type= queue= tag= before=+5s limit= delay=]  ·  step OPERATION [limit=500]
     job-begin retry|purge|cancel OPERATION [as the last; as-of=+5s by=]  ·  job-stop OPERATION [by=]
     advance due|expires|deadline|timeout|grace|result_ttl|retention|tombstone|operation [limit=500]  ·  keep-bytes N
@@ -238,7 +238,7 @@ class ScriptParser:
                 return c.RetryAlone(self.operation(words), ids, words.take_ms("delay", 0))
             case "keep-bytes":
                 return c.FinishedBytesSet(int(names[0]))
-            case "tell":
+            case "notify":
                 return c.DependentsStep()
             case "purge":
                 return c.Purge(self.operation(words), ids)

@@ -40,7 +40,7 @@ class Printer:
             lines += self.response(command, answer)
         lines += [self.event(*event) for event in applied.events]
         for id, fence, session, grace_ms in applied.cancels:
-            lines.append(f"> tell {id_name(session)}: cancel {id_name(id)} {fence_text(fence)} grace={grace_ms}ms")
+            lines.append(f"> notify {id_name(session)}: cancel {id_name(id)} {fence_text(fence)} grace={grace_ms}ms")
         lines += [f"> key {id} changed" for id in applied.api_keys_changed]
         lines += [f"> over {id_name(id)} {fence_text(fence)}" for id, fence in applied.released]
         return lines
@@ -50,7 +50,7 @@ class Printer:
             return f"* {EventKind(kind).name} {self.harness.machine.queue_name(queue)} {extra}"
         shown = "" if extra is None else f" {extra}"
         if kind == EventKind.STALE_REFUSED:
-            shown = f" said under {fence_text(extra)}"  # type: ignore[arg-type]
+            shown = f" reported under {fence_text(extra)}"  # type: ignore[arg-type]
         elif kind == EventKind.SCHEDULED:
             shown = f" due={format_time(extra)}"  # type: ignore[arg-type]
         return f"* {EventKind(kind).name} {id_name(id)}" + (f" {fence_text(fence)}" if fence else "") + shown
@@ -249,7 +249,7 @@ class Printer:
         txn, id = self.harness.store.txn, name_id(name)
         lines = []
         for what, fence, attempt, _started, _ended, worker, outcome, error, times in indexes.read_history(txn, id):
-            outcome_text = "" if outcome is None else f" said={Outcome(outcome).name.lower()}"
+            outcome_text = "" if outcome is None else f" reported={Outcome(outcome).name.lower()}"
             error_text = (
                 "" if error is None else f" {error[0]}: {error[1] if isinstance(error[1], str) else error[1][0]}"
             )

@@ -295,11 +295,11 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(
         promise=promises() | st.sampled_from(PROMISES) | ids,
-        said=st.sampled_from([[0, ["t", b"yes"]], [0, ["t", b"yes"]], [0, ["t", b"no"]], [1, ["E", "m", "t"]]]),
+        outcome=st.sampled_from([[0, ["t", b"yes"]], [0, ["t", b"yes"]], [0, ["t", b"no"]], [1, ["E", "m", "t"]]]),
         alone=st.booleans(),
     )
-    def complete_promise(self, promise: bytes, said: list[object], alone: bool) -> None:
-        self.issue(c.Settle(promise, said, "ana"), alone)
+    def complete_promise(self, promise: bytes, outcome: list[object], alone: bool) -> None:
+        self.issue(c.Settle(promise, outcome, "ana"), alone)
 
     @rule(
         new=ids,
@@ -347,7 +347,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.granted)
     @rule(
-        said=st.lists(
+        reports=st.lists(
             st.tuples(st.integers(0, 9), st.sampled_from(OUTCOMES).flatmap(lambda o: st.tuples(st.just(o), bodies(o)))),
             min_size=1,
             max_size=3,
@@ -355,9 +355,9 @@ class MachineAgainstModel(RuleBasedStateMachine):
         draw=st.integers(0, 2**32 - 1),
         alone=st.booleans(),
     )
-    def report(self, said: list[Any], draw: int, alone: bool) -> None:
+    def report(self, reports: list[Any], draw: int, alone: bool) -> None:
         items: list[list[object]] = []
-        for back, (outcome, body) in said:
+        for back, (outcome, body) in reports:
             id, fence, session = self.grant(back)
             items.append([id, fence, int(outcome), body])
         self.issue(c.Report(session, items, draw), alone)
@@ -398,12 +398,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(
         session=st.sampled_from(SESSIONS),
-        said=st.lists(st.tuples(st.sampled_from(CRONS), st.sampled_from(["@daily", "@hourly"])), max_size=3),
+        schedules=st.lists(st.tuples(st.sampled_from(CRONS), st.sampled_from(["@daily", "@hourly"])), max_size=3),
         alone=st.booleans(),
     )
-    def crons_declare(self, session: bytes, said: list[tuple[str, str]], alone: bool) -> None:
+    def crons_declare(self, session: bytes, schedules: list[tuple[str, str]], alone: bool) -> None:
         task = task_spec.encode(task_spec.Spec(bytes(16), "echo", b""))
-        declared: list[list[object]] = [[name, {"expression": when, "task": task}] for name, when in said]
+        declared: list[list[object]] = [[name, {"expression": when, "task": task}] for name, when in schedules]
         self.issue(c.CronsDeclare(session, declared), alone)
 
     @rule(retried=st.booleans(), wait=st.booleans())

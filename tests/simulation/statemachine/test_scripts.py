@@ -82,4 +82,4 @@ def test_each_command_has_a_script() -> None:
     entries = [raw for path in SCRIPTS for _, raw in run(path.read_text())[1].entries]
     covered = {Op(command[0]) for raw in entries for command in cbor.loads_entry(raw)[2]}
     missing = [op.name for op in Op if op not in covered | WITHOUT]
-    assert not missing, f"{', '.join(missing)}: tell the rule in tests/simulation/statemachine/scripts/"
+    assert not missing, f"{', '.join(missing)}: add a script for the rule in tests/simulation/statemachine/scripts/"

@@ -52,11 +52,11 @@ def test_registration_does_not_keep_objects_alive() -> None:
 def test_child_generates_different_ids() -> None:
     ids = IdGenerator(VirtualClock(), RealRandom())
     ids.take(1)
-    observer, tell = os.pipe()
-    assert in_child(lambda: 0 if os.write(tell, ids.take(1)[0].to_bytes(16, "big")) == 16 else 1) == 0
-    assert os.read(observer, 16) != ids.take(1)[0].to_bytes(16, "big")
-    os.close(observer)
-    os.close(tell)
+    read_end, write_end = os.pipe()
+    assert in_child(lambda: 0 if os.write(write_end, ids.take(1)[0].to_bytes(16, "big")) == 16 else 1) == 0
+    assert os.read(read_end, 16) != ids.take(1)[0].to_bytes(16, "big")
+    os.close(read_end)
+    os.close(write_end)
 
 
 def test_ids_keep_increasing_after_a_reset() -> None:

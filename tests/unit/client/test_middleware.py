@@ -86,16 +86,16 @@ class Notes(ClientMiddleware):
 
 class Times(ClientMiddleware):
     def __init__(self) -> None:
-        self.heard: list[Any] = []
+        self.seen: list[Any] = []
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
-        self.heard.append(verb)
+        self.seen.append(verb)
         try:
             result = yield from steps
         except TqError as error:
-            self.heard.append(error.code)
+            self.seen.append(error.code)
             raise
-        self.heard.append("done")
+        self.seen.append("done")
         return result
 
 
@@ -166,7 +166,7 @@ def test_around_sees_each_request_and_its_error(both: Any) -> None:
             client.call([times], "wait", ID)
         with pytest.raises(Backpressure):
             client.call([times], "register_worker", ["echo"])
-    assert times.heard == ["submit", "done", "wait", "BACKPRESSURE", "register_worker", "BACKPRESSURE"]
+    assert times.seen == ["submit", "done", "wait", "BACKPRESSURE", "register_worker", "BACKPRESSURE"]
 
 
 def test_first_around_hook_is_outermost(both: Any) -> None:

@@ -18,11 +18,11 @@ import structlog
 from tq.observability import log_bridge, log_setup
 log = logging.getLogger("shop")  # as at the top of a module
 heard = []
-def hear(values):
+def capture(values):
     heard.append(values["event"])
     return values["event"] != "too much"
-log_setup.configure("info", FORMAT, lambda: {"id": "t1"}, line_filter=hear)
-log_bridge.install("info", hear)
+log_setup.configure("info", FORMAT, lambda: {"id": "t1"}, line_filter=capture)
+log_bridge.install("info", capture)
 """
 END = """
 log.debug("whispered")

@@ -66,7 +66,7 @@ def total(values: list[Any]) -> int:
 
 
 @app.task
-def told(_what: str = "") -> int:
+def count_parents(_what: str = "") -> int:
     return len(current().parents)
 
 
@@ -160,7 +160,7 @@ def debounced_tasks(broker: MemoryBroker) -> None:
     mine = note.options(unique=Debounce("d", 5, at_most=12))
     flow = mine.task(1).then(note).submit()
     both = group([mine.options(unique=Debounce("g", 5)).task(1), note.task(2)]).then(total).submit()
-    rescued = mine.options(unique=Debounce("r", 5)).task(1).on_failure(told).submit()
+    rescued = mine.options(unique=Debounce("r", 5)).task(1).on_failure(count_parents).submit()
     for n in range(6):
         broker.advance(3)
         mine.submit(n)
@@ -245,7 +245,7 @@ def cancels(broker: MemoryBroker) -> None:
         running = task.submit()
         broker.advance(1)
         running.cancel(wait=30, grace=5)
-    flow = note.options(delay=50).task(1).then(note).on_failure(told).submit()
+    flow = note.options(delay=50).task(1).then(note).on_failure(count_parents).submit()
     flow.cancel()
     several = group(aslow.task(60) for _ in range(3)).submit()
     broker.advance(1)
@@ -360,15 +360,15 @@ def keys(broker: MemoryBroker) -> None:
 
 @scenario
 def workflows(broker: MemoryBroker) -> None:
-    note.task(1).then(note).then(note.task(2)).on_failure(told).submit().result()
-    fail.task(1).then(note).on_failure(told).then(note).submit()
+    note.task(1).then(note).then(note.task(2)).on_failure(count_parents).submit().result()
+    fail.task(1).then(note).on_failure(count_parents).then(note).submit()
     group([note.task(1), fail.task(2)], failed="keep").then(total).submit().result()
     group([note.task(1), fail.task(2)], failed="skip").then(total).submit().result()
-    group([note.task(1), fail.task(2)]).then(total).on_failure(told).submit()
+    group([note.task(1), fail.task(2)]).then(total).on_failure(count_parents).submit()
     group([group([note.task(1)]), group([])]).then(total).submit().result()
     first = fail.submit()
-    broker.client.submit(told.name, b"{}", depends_on=[After(first.id, "failure", result_to="")])
-    broker.client.submit(told.name, b"{}", depends_on=[After(first.id, "done")])
+    broker.client.submit(count_parents.name, b"{}", depends_on=[After(first.id, "failure", result_to="")])
+    broker.client.submit(count_parents.name, b"{}", depends_on=[After(first.id, "done")])
     note.options(depends_on=[first.id]).submit()
     broker.run_until_done()
 

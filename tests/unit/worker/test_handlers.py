@@ -171,14 +171,14 @@ def test_duplicate_resource_is_rejected() -> None:
 def test_handler_stores_its_resources_and_give_up_on() -> None:
     def handler(payload: bytes, ctx: Context, pool: Any = resource("db")) -> None: ...
 
-    def for_good(error: BaseException) -> bool:
+    def is_permanent(error: BaseException) -> bool:
         return True
 
     handlers = Handlers()
-    handlers.handler("t", give_up_on=for_good)(handler)
+    handlers.handler("t", give_up_on=is_permanent)(handler)
     handlers.register("u", handler, resources={})
     first, second = handlers
-    assert (first.resources, first.give_up_on) == ({"pool": "db"}, for_good)
+    assert (first.resources, first.give_up_on) == ({"pool": "db"}, is_permanent)
     assert (second.resources, second.give_up_on) == ({}, None)
 
 

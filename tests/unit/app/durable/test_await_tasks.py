@@ -69,7 +69,7 @@ def fails() -> None:
 
 
 @step
-async def tell(text: str) -> None:
+async def notify(text: str) -> None:
     done.append(text)
 
 
@@ -84,9 +84,9 @@ def notify_sync(text: str) -> None:
 @app.task
 async def sleeper(seconds: float) -> str:
     done.append("runs")
-    await tell("before")
+    await notify("before")
     await sleep(seconds)
-    await tell("after")
+    await notify("after")
     return "rested"
 
 
@@ -129,7 +129,7 @@ async def stubborn() -> str:
     try:
         await sleep(100)
     except BaseException:  # noqa: BLE001  # this also catches the suspension
-        await tell("late")
+        await notify("late")
     return "done"
 
 
@@ -198,12 +198,12 @@ def test_awaited_tasks_are_submitted_once(broker: MemoryBroker, task: Any) -> No
 @app.task(runtime="asyncio")
 async def side_by_side() -> list[Any]:
     done.append("runs")
-    return await asyncio.gather(*[wait_and_tell(n) for n in range(3)])
+    return await asyncio.gather(*[wait_and_notify(n) for n in range(3)])
 
 
-async def wait_and_tell(n: int) -> int:
+async def wait_and_notify(n: int) -> int:
     await sleep(20 * n)
-    await tell(str(n))
+    await notify(str(n))
     return await add.task(n, 0)
 
 
@@ -216,7 +216,7 @@ def test_branches_wait_concurrently(broker: MemoryBroker) -> None:
 
 @app.task
 async def waits_for_handles() -> list[Any]:
-    await tell("before")
+    await notify("before")
     handle, members = await slow.asubmit(), await group(add.task(n, n) for n in range(3)).asubmit()
     return [await handle.aresult(), await members.aresults()]
 
@@ -274,7 +274,7 @@ async def sees_failure() -> str:
     try:
         await fails.task()
     except TaskFailed as error:
-        await tell(str(error.remote))
+        await notify(str(error.remote))
     await sleep(30)
     return "went on"
 
@@ -378,7 +378,7 @@ async def gives_up() -> str:
     try:
         return await slow.task().aresult(timeout=20)
     except WaitTimeout:
-        await tell("too late")
+        await notify("too late")
     await sleep(100)
     return "went on"
 
@@ -478,7 +478,7 @@ def test_long_wait_that_cannot_suspend_is_logged() -> None:
 async def sleeps_for_so_long() -> str:
     with trio.move_on_after(10) as scope:
         await sleep(30)
-    await tell("goes on")
+    await notify("goes on")
     await sleep(100)
     return "cut off" if scope.cancelled_caught else "rested"
 
@@ -488,19 +488,19 @@ def test_interrupted_sleep_is_interrupted_again_in_a_replay(broker: MemoryBroker
 
 
 @app.task(runtime="asyncio")
-async def asks_a_slow_service() -> None:
+async def calls_a_slow_service() -> None:
     async with asyncio.timeout(500):
         await asyncio.sleep(300)
 
 
 @app.task(runtime="asyncio")
 async def sleeps_during_a_step() -> str:
-    _, rested = await asyncio.gather(step(key="slow")(asks_a_slow_service.function)(), sleeper(1_000))
+    _, rested = await asyncio.gather(step(key="slow")(calls_a_slow_service.function)(), sleeper(1_000))
     return str(rested)
 
 
 def test_timeouts_of_other_tasks_do_not_prevent_suspension(broker: MemoryBroker) -> None:
-    asks_a_slow_service.submit()
+    calls_a_slow_service.submit()
     broker.advance(1)
     handle = sleeper_on_asyncio.submit(100)
     concurrent_handle = sleeps_during_a_step.submit()
@@ -561,7 +561,7 @@ async def fails_concurrently() -> None:
     async def fails() -> None:
         raise OSError
 
-    await tell("before")
+    await notify("before")
     await asyncio.gather(add.task(1, 2), fails())
 
 
@@ -587,7 +587,7 @@ def test_cancellation_does_not_cascade_to_unowned_tasks(broker: MemoryBroker) ->
 
 @app.task
 async def takes_what_names_others(**options: str) -> int:
-    await tell("before")
+    await notify("before")
     return await add.options(**options).task(1, 2)
 
 
@@ -601,13 +601,13 @@ def test_id_or_key_of_another_task_conflicts(broker: MemoryBroker, options: Any)
 
 @app.task
 async def takes_a_member_of_others(id: str) -> None:
-    await tell("before")
+    await notify("before")
     await group([add.options(id=id).task(1, 2), add.task(3, 4)], name="mine")
 
 
 @app.task(retry=Retry(max_attempts=1))
 async def submits_many_with_an_id(id: str, *, atomic: bool) -> list[str]:
-    await tell("before")
+    await notify("before")
     handles = await add.options(id=id).asubmit_many([(1, 2)], atomic=atomic)
     return [one.outcome for one in handles]
 
@@ -638,7 +638,7 @@ def test_resubmission_with_other_headers_is_a_duplicate(broker: MemoryBroker) ->
 @app.task
 async def submits() -> str:
     handle = await add.asubmit(1, 2)
-    await tell("before")
+    await notify("before")
     other = await add.asubmit(3, 4)
     await sleep(100)
     assert await other.aresult() == 7
@@ -655,7 +655,7 @@ async def submits_during_first_step() -> str:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(add.asubmit, 1, 2)
         await trio.lowlevel.checkpoint()
-        nursery.start_soon(tell, "first")
+        nursery.start_soon(notify, "first")
     if current().attempt == 1:
         raise OSError
     return "done"
@@ -669,7 +669,7 @@ def test_submission_in_flight_during_the_first_step_is_not_repeated(broker: Memo
 
 @app.task
 async def adds_to_its_group() -> int:
-    await tell("before")
+    await notify("before")
     await current().group.asubmit(add.task(1, 2))
     await sleep(100)
     return 0
@@ -689,7 +689,7 @@ async def submits_many(*, first: bool) -> list[Any]:
     """Submit a batch and workflows, either before or after the first step."""
     numbers = [1, 2]
     if not first:
-        await tell("before")
+        await notify("before")
     many = await add.asubmit_many((n, 10) for n in numbers)
     flow = await add.task(*numbers).then(add, 20).asubmit()
     members = await group(add.task(n, 30) for n in numbers).asubmit()
@@ -725,7 +725,7 @@ def test_replay_does_not_resubmit_batches_or_workflows(broker: MemoryBroker, tas
 
 @app.task
 async def submits_a_large_group() -> int:
-    await tell("before")
+    await notify("before")
     small_add = add.options(queue="small", headers={"attempt": str(current().attempt)})
     handle = await group(small_add.task(number, 0) for number in range(10)).asubmit()
     return (await handle.aprogress()).total
@@ -748,7 +748,7 @@ refused: list[list[str]] = []
 
 @app.task
 async def fills_a_queue() -> list[str]:
-    await tell("before")
+    await notify("before")
     try:
         handles = await add.options(queue="small").asubmit_many([(1, 1), (2, 2)])
     except BatchRefused as error:

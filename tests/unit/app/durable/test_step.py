@@ -71,7 +71,7 @@ async def decline(code: int) -> None:
 
 
 @step
-async def tell(text: str) -> None:
+async def notify(text: str) -> None:
     done.append(text)
 
 
@@ -228,7 +228,7 @@ def test_step_without_arguments_is_keyed_by_the_previous_step() -> None:
     """Otherwise concurrent branches could swap their results after a crash."""
 
     async def pay(order: str, wait: float) -> list[str]:
-        await tell(order)
+        await notify(order)
         if ("again" in done) is (order == "b"):
             await asyncio.sleep(wait)
         return [order, str(await asyncio.to_thread(step(uuid.uuid4)))]
@@ -437,7 +437,7 @@ def test_handled_error_is_replayed(loop: Loop) -> None:
             await decline(7)
         except Declined as error:
             text = f"{error}: {error.code} {error.why}"
-            await tell(text)
+            await notify(text)
         await breaks_first("mail")
         return text
 
@@ -491,7 +491,7 @@ def test_branch_error_is_recorded_when_its_parent_continues(loop: Loop) -> None:
         try:
             await both()
         except (Declined, ExceptionGroup):
-            await tell("sorry")
+            await notify("sorry")
         await breaks_first("mail")
 
     runs = DurableTaskRig(sell, loop=loop)
@@ -512,7 +512,7 @@ def test_branch_error_is_not_recorded_by_siblings() -> None:
 
     async def other() -> None:
         for text in "abc":
-            await tell(text)
+            await notify(text)
             await asyncio.sleep(0)
 
     runs = DurableTaskRig(sell, loop="asyncio")
@@ -532,9 +532,9 @@ def test_branch_error_is_not_recorded_by_a_sibling_with_a_late_first_step(turns:
                 await asyncio.sleep(0)
             for _ in range(turns):
                 await asyncio.sleep(0)
-            await tell("other")
+            await notify("other")
 
-        await tell("begins")
+        await notify("begins")
         await asyncio.gather(one(3), other())
 
     runs = DurableTaskRig(sell, loop="asyncio")
@@ -673,8 +673,8 @@ def test_step_waiting_for_a_flush_does_not_start_after_the_task_ends() -> None:
         raise OSError
 
     async def sell() -> None:
-        await tell("a")
-        await asyncio.gather(tell("b"), fails())
+        await notify("a")
+        await asyncio.gather(notify("b"), fails())
 
     runs = Late(sell, loop="asyncio")
     failed(runs)
@@ -688,7 +688,7 @@ def test_broker_error_costs_one_attempt(error: TqError, is_permanent: bool) -> N
             done(error)
 
     async def sell() -> None:
-        await tell("a")
+        await notify("a")
 
     outcome, body = Refused(sell).run()
     assert (outcome, body[1]) == (FAIL, is_permanent)

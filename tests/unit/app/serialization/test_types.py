@@ -274,7 +274,7 @@ def _fields(value: Any) -> Any:
 
 
 def echo_of(hint: Any) -> Definition:
-    def echo(value, beside=0):  # type: ignore[no-untyped-def]
+    def echo(value, other=0):  # type: ignore[no-untyped-def]
         assert same(value, SENT[0]), f"the function was given {value!r}"
         return value
 
@@ -402,13 +402,13 @@ VALUES: list[tuple[Any, Any, str]] = [
 def test_unserializable_value_is_rejected(hint: Any, value: Any, expected_text: str) -> None:
     """An argument is rejected by name, and a result fails the task permanently."""
 
-    def takes(beside, value):  # type: ignore[no-untyped-def]
+    def takes(other, value):  # type: ignore[no-untyped-def]
         pass
 
     def returns():  # type: ignore[no-untyped-def]
         return value
 
-    takes.__annotations__ = {"value": hint, "beside": int}
+    takes.__annotations__ = {"value": hint, "other": int}
     with pytest.raises(InvalidRequest, match=rf"^argument 'value'.*{expected_text}"):
         Definition("task", takes, JsonCodec()).encode_call((1, value), {})
     returns.__annotations__ = {"return": hint}

@@ -298,8 +298,8 @@ def test_events_are_sent_in_chunks_and_in_order(rig):
     late_rid, _ = subscribe(late)
     lifecycle(rig, 2)
     assert rows(peer, rid) == []
-    (telling,) = work
-    for _ in telling:
+    (delivery,) = work
+    for _ in delivery:
         pass
     rig.broker.flush()
     everything = rows(peer, rid)
@@ -310,7 +310,7 @@ def test_events_are_sent_in_chunks_and_in_order(rig):
 
 def test_subscriptions_end_if_sending_falls_behind(rig, monkeypatch):
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 10)
-    rig.broker.replica.events._run_job = lambda _telling: None
+    rig.broker.replica.events._run_job = lambda _delivery: None
     peer = rig.connect()
     rid, _ = subscribe(peer)
     for number in range(1, 10):
@@ -334,7 +334,7 @@ def test_resubscribing_after_falling_behind_gets_no_duplicates(rig, monkeypatch)
     rids = [subscribe(peer)[0] for peer in peers]
     lifecycle(rig, 10)
     while work:  # In turns, as the broker does.
-        work = [telling for telling in work if next(telling, work) is not work]
+        work = [delivery for delivery in work if next(delivery, work) is not work]
     rig.broker.flush()
     received = [rows(peer, rid) for peer, rid in zip(peers, rids, strict=True)]
     assert received[0] == received[1] == received[2]

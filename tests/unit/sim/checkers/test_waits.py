@@ -26,7 +26,7 @@ def answer(op: int, start: int, text: str, response: str | None) -> list[Line]:
 
 
 @pytest.mark.parametrize(
-    ("said", "is_kept"),
+    ("completions", "is_kept"),
     [
         (("yes", "applied", "yes", "already"), True),
         (("yes", "applied", "no", "stale"), True),
@@ -35,8 +35,8 @@ def answer(op: int, start: int, text: str, response: str | None) -> list[Line]:
         (("yes", "applied", "no", "already"), False),
     ],
 )
-def test_promise_has_one_result(said: tuple[Any, ...], is_kept: bool) -> None:
-    first, one, second, two = said
+def test_promise_has_one_result(completions: tuple[Any, ...], is_kept: bool) -> None:
+    first, one, second, two = completions
     found = rules(submit(1, 0, 5, index=5), answer(2, 10, first, one), answer(3, 20, second, two), drained=False)
     assert ("answer" not in found) == is_kept
 
