@@ -38,6 +38,7 @@ from tq.client.ids import TaskId
 from tq.client.models import TaskInfo
 from tq.client.specs import Retry
 from tq.contrib.celery_errors import convert_error
+from tq.contrib.celery_priorities import PRIORITY_BASE, PRIORITY_STEP
 from tq.errors import (
     ConfigError,
     NotFound,
@@ -65,11 +66,6 @@ _STATES: Final = {
     **dict.fromkeys(STATE_NAMES, PENDING), **dict.fromkeys(FINAL_STATE_NAMES, REVOKED),
     "running": STARTED, "completed": SUCCESS, "dead": FAILURE,
 }  # fmt: skip
-
-PRIORITY_STEP: Final = {"rabbitmq": 10, "redis": -10}
-"""The tq priority difference between two consecutive Celery priorities. RabbitMQ and Redis order them oppositely."""
-PRIORITY_BASE: Final = 150
-"""The tq priority for Celery's priority 0, which is the default with both brokers."""
 
 _FIXED_OPTIONS: Final = {
     "acks_late": True, "acks_on_failure_or_timeout": True, "reject_on_worker_lost": True, "track_started": True,

@@ -18,15 +18,11 @@ from kombu.utils.json import dumps, loads
 from tq import limits
 from tq.client.celery_tasks import NO_TAG as NO_TAG
 from tq.client.specs import TaskSpec
+from tq.contrib.celery_priorities import PRIORITY_BASE, PRIORITY_STEP
 from tq.model.task_spec import JSON
 
 PLAIN_MESSAGE_TYPE: Final = "message"
 """The task type of messages that are not Celery tasks."""
-PRIORITY_BASE: Final = 150
-PRIORITY_STEP: Final = {"rabbitmq": 10, "redis": -10}
-"""The tq priority difference between two consecutive Celery priorities. RabbitMQ and Redis order them oppositely."""
-
-
 RUN_BITS: Final = 16
 """The number of low bits of a task ID that distinguish the runs of one Celery task."""
 CURRENT_CHORD: Final[ContextVar[str | None]] = ContextVar("tq-chord", default=None)
