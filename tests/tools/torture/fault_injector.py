@@ -50,8 +50,11 @@ class FaultInjector:
         begun = time.monotonic()
         for fault in plan:
             self._until(begun + fault.at)
-            for target in self._targets(fault):
+            targets = self._targets(fault)
+            for target in targets:
                 self._begin(fault, target, begun)
+            if targets:
+                self._faults[f"{fault.action} {self._kind(fault, targets[0])}"] += 1
         self._until(begun + seconds)
         while self._ends:
             self._until(self._ends[0][0])
@@ -83,14 +86,16 @@ class FaultInjector:
             return []
         return [target]
 
+    def _kind(self, fault: Fault, target: str) -> str:
+        if fault.target in (LEADER, ALL):
+            return fault.target
+        return "client" if target in self._clients else "worker" if target in self._workers else "broker"
+
     def _begin(self, fault: Fault, target: str, begun: float) -> None:
         process = self._processes[target]
         self._check_alive(process)
-        kind = "client" if target in self._clients else "worker" if target in self._workers else "broker"
-        if fault.target in (LEADER, ALL):
-            kind = fault.target
+        kind = self._kind(fault, target)
         self._log(f"  {time.monotonic() - begun:5.1f} s {fault.action} {target} ({fault.seconds:g} s) {kind}")
-        self._faults[f"{fault.action} {kind}"] += 1
         undo = self._do(fault.action, process)
         self._busy.add(target)
         heapq.heappush(self._ends, (time.monotonic() + fault.seconds, next(self._order), target, undo))

@@ -9,6 +9,7 @@ from tests.support.fault_injection.machine import Machine, Machines, skip_reason
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.hosts import Hosts
 from tests.tools.torture.links import Links, Proxies
+from tests.tools.torture.node_pool import NodePool
 from tq import Client
 from tq.bench.processes import Broker, Sandbox, Settings
 from tq.errors import TqError
@@ -33,9 +34,18 @@ SETTLE_TRIES = 5
 
 
 class Group:
-    """The brokers and their links. Leaving the ``with`` block closes the links. The sandbox owns the processes."""
+    """The brokers and their links. Leaving the ``with`` block closes the links. The sandbox owns the processes.
 
-    def __init__(self, sandbox: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
+    Attributes:
+        brokers: The current members.
+        pool: The source of new nodes, or None if the members cannot change.
+    """
+
+    def __init__(
+        self, sandbox: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False, changes_members: bool = False
+    ) -> None:
+        self._folder = sandbox.folder
+        self.pool: NodePool | None = None
         self.links: Links | None = None
         self.hosts: Hosts | None = None
         settings: Settings = SETTINGS
@@ -46,15 +56,27 @@ class Group:
             self.brokers = self.hosts.brokers(nodes, settings)
         elif nodes > 1:
             self.links = proxies = Proxies()
-            self.brokers = sandbox.brokers(nodes, settings, proxies.ways.add)
+            if changes_members and skip_reason() is None:
+                self.pool = NodePool(sandbox, nodes, settings, proxies.ways)
+                self.brokers = self.pool.create(self.pool.names[:nodes])
+            else:
+                self.brokers = sandbox.brokers(nodes, settings, proxies.ways.add)
         else:
             self.brokers = [sandbox.broker(settings)]
         self.machines: dict[str, Machine] = {}  # empty for a single node, or if machine faults are unavailable
-        if nodes > 1 and skip_reason() is None:
+        if self.pool is not None:
+            self.machines = self.pool.machines
+        elif nodes > 1 and skip_reason() is None:
             machines = Machines(sandbox.folder)
             self.machines = {broker.name: machines.under(broker) for broker in self.brokers}
-        self.by_name = {broker.name: broker for broker in self.brokers}
-        self.addresses = ",".join(broker.address for broker in self.brokers)
+
+    @property
+    def by_name(self) -> dict[str, Broker]:
+        return {broker.name: broker for broker in self.brokers}
+
+    @property
+    def addresses(self) -> str:
+        return ",".join(broker.address for broker in self.brokers)
 
     def __enter__(self) -> Group:
         return self
@@ -116,8 +138,9 @@ class Group:
                 nodes = client.cluster_status()["nodes"]
 
     def snapshots(self) -> int:
-        """Return the number of snapshot installations in the nodes' logs."""
-        return sum(broker.log.read_text("utf-8", "replace").count(INSTALLED) for broker in self.brokers)
+        """Return the number of snapshot installations in the logs of the current and former members."""
+        logs = {broker.log for broker in self.brokers} | set(self._folder.glob("n[0-9].log"))
+        return sum(log.read_text("utf-8", "replace").count(INSTALLED) for log in logs)
 
     def stop(self) -> None:
         """Stop all nodes gracefully and concurrently. Raises ``TortureFailed`` if one exits with an error."""

@@ -389,7 +389,7 @@ def copy_of_source(folder: Path) -> None:
 
 def run(folder: Path, seconds: float, nodes: int) -> tuple[int, str]:
     argv = [sys.executable, "-m", "tests.tools.torture", "--minutes", str(seconds / 60), "--seed", str(SEED)]
-    argv += ["--nodes", str(nodes)]
+    argv += ["--nodes", str(nodes), "--fixed-members"]
     environ = {**os.environ, "PYTHONPATH": str(folder), "TMPDIR": str(folder), "TQ_TORTURE_DRAIN_SECONDS": "60"}
     process = subprocess.run(argv, cwd=folder, env=environ, capture_output=True, text=True, check=False)
     return process.returncode, process.stdout + process.stderr

@@ -1,10 +1,11 @@
 """The torture run: rounds of full load and injected faults, each followed by a drain and a history check.
 
     round: Clients submit tasks, and both ``tq worker`` and misbehaving workers run them. Meanwhile, brokers and
-           workers are killed, paused and partitioned (see chaos.py).
+           workers are killed, paused and partitioned (see chaos.py). Then the cluster's members change, while the
+           clients and workers continue (see membership.py).
     drain: Clients and faults stop, and the other processes run until every task has finished.
     check: The final states and merged histories go to tq/sim/checkers/history.py. No call may exceed its timeout.
-    end:   All brokers stop, and their states must be identical.
+    end:   All current members stop, and their states must be identical.
 
 Rounds limit the checker's memory use in long runs, and report a violation early.
 """
@@ -18,17 +19,20 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 import attrs
 
 from tests.tools.torture import chaos, document_checks, hangs, ledger
 from tests.tools.torture.answers import Answers
+from tests.tools.torture.chaos import Fault
 from tests.tools.torture.ends import read_ends, read_orders
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.fault_injector import FaultInjector
 from tests.tools.torture.group import Group
 from tests.tools.torture.ledger import Ledger
+from tests.tools.torture.membership import Operator
 from tests.tools.torture.recorder import Recorder
 from tests.tools.torture.work import ORDERS, QUEUES, STOP
 from tq import Client
@@ -52,9 +56,12 @@ class Report:
 
     rounds: int = 0
     tasks: int = 0
+    requests: int = 0  # only those in the history, which excludes the requests for orders and documents
     grants: int = 0
     reads: int = 0
     faults: Counter[str] = attrs.field(factory=Counter)
+    changes: Counter[str] = attrs.field(factory=Counter)  # membership changes, one for each node
+    faults_during_changes: int = 0
     states: Counter[str] = attrs.field(factory=Counter)
     orders: Counter[str] = attrs.field(factory=Counter)
     documents: Counter[str] = attrs.field(factory=Counter)
@@ -86,12 +93,18 @@ class Report:
         )
 
     def lines(self) -> Iterable[str]:
-        yield f"{self.rounds} rounds · {self.tasks} tasks · {self.grants} grants seen · {self.reads} reads"
-        yield "faults: " + ", ".join(f"{name} {count}" for name, count in sorted(self.faults.items()))
-        yield "ends: " + ", ".join(f"{name} {count}" for name, count in sorted(self.states.items()))
-        yield "orders: " + ", ".join(f"{name} {count}" for name, count in sorted(self.orders.items()))
-        yield "documents: " + ", ".join(f"{name} {count}" for name, count in sorted(self.documents.items()))
-        yield "answers: " + ", ".join(f"{name} {count}" for name, count in sorted(self.answers.items()))
+        yield (
+            f"{self.rounds} rounds · {self.tasks} tasks · {self.requests} recorded requests · "
+            f"{self.grants} grants seen · {self.reads} reads"
+        )
+        yield f"{self.faults.total()} faults: {_format_counts(self.faults)}"
+        yield f"{self.changes.total()} membership changes: {_format_counts(self.changes)}"
+        if self.changes:
+            yield f"faults during membership changes: {self.faults_during_changes}"
+        yield f"ends: {_format_counts(self.states)}"
+        yield f"orders: {_format_counts(self.orders)}"
+        yield f"documents: {_format_counts(self.documents)}"
+        yield f"answers: {_format_counts(self.answers)}"
         yield f"crashes counted by the broker: {self.crashes} · highest fence {self.fence_floor}"
         yield (
             f"longest call {self.call_seconds_max:.1f} s, with all addresses configured {self.call_seconds_max_all:.1f} s · "
@@ -105,6 +118,10 @@ class Report:
         yield f"breaches: {found}" if found else "no breach of the contract"
 
 
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in sorted(counts.items())) or "none"
+
+
 def torture(
     sandbox: Sandbox,
     seconds: float,
@@ -114,12 +131,13 @@ def torture(
     profile: str = "fast",
     *,
     on_hosts: bool = False,
+    changes_members: bool = False,
 ) -> Report:
     """Run rounds for ``seconds`` and return a report with any violations. Raises ``TortureFailed`` or
     ``ProcessFailed``.
     """
     report = Report()
-    with Group(sandbox, nodes, profile, on_hosts=on_hosts) as group:
+    with Group(sandbox, nodes, profile, on_hosts=on_hosts, changes_members=changes_members) as group:
         group.start()
         deadline = time.monotonic() + seconds
         while not report.breaches and (report.rounds == 0 or time.monotonic() < deadline - 5):
@@ -128,6 +146,7 @@ def torture(
             round_ = _Round(sandbox, group, report, length, seed + report.rounds, log)
             history = round_.run()
             report.add(history)
+            report.requests += round_.count_requests()
             report.breaches = check(history, drained=True, fence_floor=report.fence_floor)
             report.breaches += [*round_.orders, *round_.hung()]
             report.fence_floor = max(report.fence_floor, highest_fence(history))
@@ -166,6 +185,8 @@ class _Round:
             self._begin(client, workers, clients)
             self._inject_faults(workers, clients)
             self._report.healed_seconds_max = max(self._report.healed_seconds_max, self._group.healed())
+            if self._group.pool is not None:
+                self._change_members(workers, clients)
             (self._folder / STOP).touch()
             for process in clients.values():
                 code = process.wait(60)
@@ -252,6 +273,18 @@ class _Round:
         rng = random.Random(self._seed)
         FaultInjector(self._group, workers, clients, self._report.faults, self._log, rng).run(plan, self._seconds)
 
+    def _change_members(self, workers: dict[str, Process], clients: dict[str, Process]) -> None:
+        report, rng = self._report, random.Random(self._seed)
+
+        def inject(fault: Fault) -> None:
+            FaultInjector(self._group, workers, clients, report.faults, self._log, rng).run([fault], 0.0)
+            report.faults_during_changes += 1
+
+        Operator(self._sandbox, self._group, inject, report.changes, self._log, self._seed).run()
+
+    def count_requests(self) -> int:
+        return sum(path.read_bytes().count(b',"call":') for path in self._folder.glob("*.jsonl"))
+
     def hung(self) -> list[Violation]:
         """Return a violation for each call that exceeded its timeout."""
         breaches = []
@@ -333,14 +366,24 @@ class _Round:
         return parse([path.read_text("utf-8", "replace").splitlines() for path in files])
 
 
-def main(seconds: float, seed: int | None, nodes: int = 1, profile: str = "fast", *, on_hosts: bool = False) -> int:
+def main(
+    seconds: float,
+    seed: int | None,
+    nodes: int = 1,
+    profile: str = "fast",
+    *,
+    on_hosts: bool = False,
+    changes_members: bool = False,
+) -> int:
     """Run and print a summary. On a violation or a failure, keep the logs and return 1 or raise."""
     chosen = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     print(f"torture: {nodes} {'node' if nodes == 1 else 'nodes'}, {seconds:g} s, seed {chosen}", flush=True)
     with Sandbox("tq-torture-") as sandbox:
+        print(f"the data directories are in {sandbox.folder}", flush=True)
+        log = partial(print, flush=True)
         try:
             report = torture(
-                sandbox, seconds, chosen, lambda line: print(line, flush=True), nodes, profile, on_hosts=on_hosts
+                sandbox, seconds, chosen, log, nodes, profile, on_hosts=on_hosts, changes_members=changes_members
             )
         except BaseException:
             print(f"failed; seed {chosen}; logs and histories are in {sandbox.keep()}", flush=True)
