@@ -26,6 +26,7 @@ class Customer:
         self._answers = Answers(orders.LEDGER, by)
         self._placed = 0
         self._is_full = False
+        self._has_hook = False
         self._recent: deque[tuple[str, str]] = deque(maxlen=RECENT)
 
     def order(self) -> None:
@@ -48,7 +49,12 @@ class Customer:
         self._recent.append((order, id))
 
     def submit_documents(self) -> None:
-        if not self._is_full:
+        """Submit documents once a worker has declared their hook, because a task that finishes earlier gets none."""
+        try:
+            self._has_hook = self._has_hook or bool(self._client.hooks())
+        except TqError:
+            return
+        if self._has_hook and not self._is_full:
             documents.submit_documents(self._rng)
 
     def answer(self) -> None:

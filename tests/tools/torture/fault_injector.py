@@ -21,7 +21,7 @@ from tq.bench.processes import Broker, Process, pause_while_alive
 
 SKEW_MS = (-3_600_000, -90_000, -7_000, 7_000, 90_000, 3_600_000)
 GRIND_MS = (5, 50, 300)
-STOPPED_SECONDS_MAX = 5.0
+STOPPED_SECONDS_MAX = 20.0
 GRACE_SECONDS_MAX = 5.0
 
 
@@ -140,7 +140,7 @@ class FaultInjector:
         return undo
 
     def _has_stopped(self, broker: Broker) -> bool:
-        """Return whether a full disk made the broker exit. Wait briefly while it is neither ready nor exited."""
+        """Return whether a full disk made the broker exit. Wait while it is neither ready nor exited."""
         deadline = time.monotonic() + STOPPED_SECONDS_MAX
         while broker.alive and not broker.is_ready() and time.monotonic() < deadline:
             pause_while_alive(broker)

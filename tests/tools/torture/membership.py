@@ -127,29 +127,33 @@ class Operator:
             raise TortureFailed(f"expected the members {expected} with {voters} voters, but the cluster reports {plan}")
 
     def _command(self, action: str, *arguments: str, targets: Sequence[str] = ()) -> None:
-        """Run ``tq cluster ACTION`` until it succeeds. A fault usually hits one of ``targets`` during the first run."""
+        """Run ``tq cluster ACTION`` until it succeeds. One fault usually hits one of ``targets`` meanwhile."""
         argv = [*TQ_COMMAND, "cluster", action, *arguments, "--brokers", self._group.addresses]
         command = self._sandbox.process(f"command-{len(self._sandbox.processes)}-{action}", argv)
         started = time.monotonic()
         deadline = started + COMMAND_SECONDS_MAX
         self._log(f"  tq cluster {' '.join((action, *arguments))}")
-        command.start()
-        if targets and self._rng.random() < FAULT_PROBABILITY:
-            self._disturb(command, action, self._rng.choice(targets), deadline)
-        while command.wait(max(1.0, deadline - time.monotonic())) != 0:
+        target = self._rng.choice(targets) if targets and self._rng.random() < FAULT_PROBABILITY else None
+        while True:
+            command.start()
+            if target is not None and self._disturb(command, action, target, deadline):
+                target = None
+            if command.wait(max(1.0, deadline - time.monotonic())) == 0:
+                break
             if time.monotonic() > deadline or "Traceback" in command.log.read_text("utf-8", "replace"):
                 raise TortureFailed(f"`tq cluster {action}` exited with status {command.exit_code}\n{command.tail()}")
             self._log(f"    repeating after: {command.last_line()}")
-            command.start()
         self._log(f"    after {time.monotonic() - started:.1f} s: {command.last_line()}")
 
-    def _disturb(self, command: Process, action: str, target: str, deadline: float) -> None:
-        """Inject a fault shortly after the change has begun, unless the command has finished by then."""
+    def _disturb(self, command: Process, action: str, target: str, deadline: float) -> bool:
+        """Inject a fault shortly after the change has begun. Return False if the command has exited by then."""
         while action != "wait-ready" and command.alive and time.monotonic() < deadline:
             if PLAN_HEADER in command.log.read_text("utf-8", "replace"):
                 break
             pause_while_alive(command)
         time.sleep(self._rng.choice(FAULT_DELAY_SECONDS[action]))
         fault = self._rng.choice(FAULT_ACTIONS)
-        if command.alive:
-            self._inject(Fault(0.0, target, fault, self._rng.choice(SECONDS[fault])))
+        if not command.alive:
+            return False
+        self._inject(Fault(0.0, target, fault, self._rng.choice(SECONDS[fault])))
+        return True

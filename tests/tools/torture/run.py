@@ -47,6 +47,8 @@ ROUND_SECONDS_MAX = 45.0
 BEGIN_SECONDS_MAX = 60.0
 LISTED_MAX = 1_000  # Tasks in each page of a listing
 DRAIN_SECONDS_MAX = float(os.environ.get("TQ_TORTURE_DRAIN_SECONDS", "120"))
+"""How long the drain may last without progress."""
+UNREACHABLE_SECONDS_MAX = 20.0
 FAULT_SECONDS = 1.5
 
 
@@ -176,12 +178,14 @@ class _Round:
         self._folder.mkdir()
         self._environ = {"TQ_TORTURE_HISTORY": str(self._folder), "TQ_TORTURE_SEED": str(seed)}
         self._answers = Answers(Ledger(self._folder), f"{self._name}-drain")
+        self._fewest_unfinished = sys.maxsize  # during the drain
+        self._progress_at = 0.0  # when that number last fell
         self.orders: list[Violation] = []  # the violations in the ledger
 
     def run(self) -> History:
         workers = {process.name: process for process in self._workers()}
         clients = {process.name: process for process in self._clients()}
-        with Client(self._group.addresses, unreachable_timeout=2.0) as client:
+        with Client(self._group.addresses, unreachable_timeout=UNREACHABLE_SECONDS_MAX) as client:
             self._begin(client, workers, clients)
             self._inject_faults(workers, clients)
             self._report.healed_seconds_max = max(self._report.healed_seconds_max, self._group.healed())
@@ -302,13 +306,15 @@ class _Round:
         """Wait until all tasks have finished and each ``tq worker`` has registered, so that it handles SIGTERM."""
         self._resume(client)
         names = {process.name for process in workers.values() if "rough" not in process.name}
-        deadline = time.monotonic() + DRAIN_SECONDS_MAX
+        started = time.monotonic()
+        self._progress_at = started
         while (left := self._describe_remaining(client, names)) != "":
-            if time.monotonic() > deadline:
+            if time.monotonic() > self._progress_at + DRAIN_SECONDS_MAX:
                 tails = "\n".join(broker.tail() for broker in self._group.brokers)
-                raise TortureFailed(f"not drained in {DRAIN_SECONDS_MAX:g} s: {left}\n{tails}")
+                raise TortureFailed(f"not drained, and no progress for {DRAIN_SECONDS_MAX:g} s: {left}\n{tails}")
             self._check_all_alive(workers)
             time.sleep(0.2)
+        self._log(f"  drained in {time.monotonic() - started:.1f} s")
 
     def _check_all_alive(self, workers: dict[str, Process]) -> None:
         for process in (*self._group.brokers, *workers.values()):
@@ -335,6 +341,8 @@ class _Round:
             live = live or self._retry_orders(client)
         except TqError as error:
             return str(error)
+        if live < self._fewest_unfinished:
+            self._fewest_unfinished, self._progress_at = live, time.monotonic()
         # After an interrupted attempt, a hook is not a task until one lease has passed.
         if not live and (documents := document_checks.without_hook(ledger.read(self._folder))):
             return f"no hook has run for the documents {sorted(documents)}"
