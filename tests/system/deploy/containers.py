@@ -19,12 +19,22 @@ from typing import Any, Self
 from tests.system.hosts.network import Namespace
 
 ROOT = Path(__file__).parents[3]
-REQUIRED_COMMANDS = ("podman", "debootstrap", "unshare", "nsenter", "curl", "iptables")
+REQUIRED_COMMANDS = ("podman", "runc", "debootstrap", "unshare", "nsenter", "curl", "iptables")
 SUITE, PACKAGES = "bookworm", "python3,python3-venv,ca-certificates"
 BASE, TQ = "localhost/tq-test-base", "localhost/tq-test"
 CERTIFICATES = "/etc/ssl/certs"  # Mounted from the host, so that pip trusts the same certificates.
 BUILD_SECONDS_MAX = 1_200
-LIMITS = ["nofile=20000:20000", "nproc=20000:20000"]  # Podman's defaults exceed the hard limits of some hosts.
+SETTINGS = """
+[containers]
+# Podman's defaults exceed the hard limits of some hosts.
+default_ulimits = ["nofile=20000:20000", "nproc=20000:20000"]
+[engine]
+# Podman prefers crun, which does not support hosts that mount both cgroup versions.
+runtime = "runc"
+[network]
+# Podman may otherwise choose CNI, which does not resolve container names without another plugin.
+network_backend = "netavark"
+"""
 PROMETHEUS = """
 FROM {base}
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus && install -d -o nobody /prometheus
@@ -59,7 +69,7 @@ class Podman:
         self._space = Namespace("podman")
         self._folder = tempfile.TemporaryDirectory(prefix="tq-podman-")
         settings = Path(self._folder.name, "containers.conf")
-        settings.write_text(f"[containers]\ndefault_ulimits = {LIMITS}\n")
+        settings.write_text(SETTINGS)
         self.environ = {**os.environ, "CONTAINERS_CONF": str(settings)}
         self._started: list[str] = []
         self._service: subprocess.Popen[str] | None = None
