@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import tarfile
+import tomllib
 from io import BytesIO
 from pathlib import Path
 
@@ -51,4 +52,15 @@ def unpack(directory: Path, commit: str) -> Path:
         pytest.skip(f"this clone does not have commit {commit}; run `git fetch --unshallow`: {process.stderr.decode()}")
     with tarfile.open(fileobj=BytesIO(process.stdout)) as archive:
         unpack_all(archive, directory)
+    return directory
+
+
+def install(directory: Path, commit: str) -> Path:
+    """Like ``unpack``, but add package metadata, so that the code reports its own version instead of the current one."""
+    unpack(directory, commit)
+    project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
+    version = tomllib.loads(project)["project"]["version"]
+    metadata = directory / f"tq-{version}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: tq\nVersion: {version}\n")
     return directory

@@ -30,7 +30,7 @@ def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
 
         eventually("the orders are suspended", are_suspended, worker, WAIT_S)
     assert worker.stop() == 0, worker.tail()
-    assert _take_effects(sandbox) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
+    assert take_effects(sandbox) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
 
 
 def finish_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
@@ -48,7 +48,7 @@ def finish_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
             WAIT_S,
         )
     assert worker.stop() == 0, worker.tail()
-    assert _take_effects(sandbox) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
+    assert take_effects(sandbox) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
 
 
 def share_checked_order(sandbox: Sandbox, brokers: str, old_code: Path) -> None:
@@ -69,7 +69,7 @@ def share_checked_order(sandbox: Sandbox, brokers: str, old_code: Path) -> None:
         worker = _start_worker(sandbox, brokers, None)
         _run(f"assert 'parcels' in sell_checked.handle({order.id!r}).result(timeout=50)", brokers, old_code)
     assert (worker.stop(), old_worker.stop()) == (0, 0)
-    assert _take_effects(sandbox) == {"checked": BEFORE_APPROVAL + AFTER_APPROVAL, "other": ["pack"]}
+    assert take_effects(sandbox) == {"checked": BEFORE_APPROVAL + AFTER_APPROVAL, "other": ["pack"]}
 
 
 def _start_worker(sandbox: Sandbox, brokers: str, code: Path | None) -> Process:
@@ -85,7 +85,7 @@ def _run(statement: str, brokers: str, code: Path | None) -> None:
     subprocess.run([sys.executable, "-P", "-c", program], env=environ, check=True, timeout=WAIT_S)
 
 
-def _take_effects(sandbox: Sandbox) -> dict[str, list[str]]:
+def take_effects(sandbox: Sandbox) -> dict[str, list[str]]:
     """Return the recorded effects by order, and empty the ledger."""
     ledger = sandbox.folder / LEDGER
     effects: dict[str, list[str]] = {}

@@ -4,77 +4,42 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
-from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import TQ_COMMAND, Broker, Sandbox, eventually, start_all
+from tests.integration.cluster.processes import Sandbox, eventually
 from tests.integration.cluster.test_membership import add, nodes_of
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.rolling import Cluster
+from tests.integration.upgrade.test_upgrade import WAIT_S
 from tq import Client
 from tq.bench.processes import pause_while_alive
 
 pytestmark = pytest.mark.parametrize("old", [released.SECOND], ids=["25ce1269"], indirect=True)
 
 
-class Deployment:
-    """A worker and three nodes whose brokers restart after they exit, as under systemd.
+class Deployment(Cluster):
+    """A cluster with a worker.
 
     Attributes:
-        broken: The nodes on which the new version fails to start.
         accepted: The IDs of the accepted tasks.
     """
 
     def __init__(self, sandbox: Sandbox, old: Old) -> None:
-        self.folder = sandbox.folder
-        self.nodes = sandbox.brokers(3, SETTINGS)
-        self.brokers = ",".join(node.address for node in self.nodes)
-        for node in self.nodes:
-            use_version(node, old)
-        start_all(self.nodes)
-        for node in self.nodes:
-            self._keep_pid(node)
+        super().__init__(sandbox, old)
         self.worker = sandbox.worker(self.brokers, "tq.samples")
         self.worker.start()
-        self.broken: set[str] = set()
         self.accepted: list[str] = []
 
     def roll(self, client: Client, *arguments: str) -> tuple[int, str]:
-        """Run the command and return its exit status and output.
+        """Submit tasks while the command runs. Return its exit status and output."""
 
-        Meanwhile, submit tasks and restart stopped brokers with the current code.
-        """
-        output = self.folder / "roll.txt"
-        with output.open("wb") as out:
-            process = subprocess.Popen(
-                [*TQ_COMMAND, "cluster", "roll", *arguments, "--yes", "--brokers", self.brokers], stderr=out
-            )
-        try:
-            while process.poll() is None:
-                self.accepted.append(client.submit("echo", b"x").id)
-                for node in self.nodes:
-                    if not node.alive and node.name not in self.broken:
-                        self.start(node)
-                pause_while_alive(self.worker)
-        finally:
-            process.kill()
-            process.wait()
-        return process.returncode, output.read_text()
+        def submit() -> None:
+            self.accepted.append(client.submit("echo", b"x").id)
+            pause_while_alive(self.worker)
 
-    def start(self, node: Broker) -> None:
-        use_version(node, None)
-        node.start()
-        self._keep_pid(node)
-
-    def _keep_pid(self, node: Broker) -> None:
-        Path(self.folder, f"{node.name}.pid").write_text(f"{node.pid}\n")
-
-    @property
-    def command(self) -> str:
-        return f"kill $(cat {self.folder}/{{id}}.pid)"
+        return self.run_roll(*arguments, meanwhile=submit)
 
     def verify_tasks(self, client: Client) -> None:
         """Assert that exactly the accepted tasks exist, and that each completed on its first attempt."""

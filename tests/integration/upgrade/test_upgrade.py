@@ -187,10 +187,10 @@ def test_rolling_upgrade_keeps_replicas_identical(sandbox: Sandbox, old: Old) ->
         make_leader(n2)
         workloads.finish(client)
         assert worker.stop() == 0, worker.tail()
-        eventually("all nodes are caught up and idle", lambda: _is_caught_up(client), n1)
+        eventually("all nodes are caught up and idle", lambda: is_caught_up(client), n1)
     for node in nodes:
         node.kill()
-    assert len({_digest(sandbox.folder, node) for node in nodes}) == 1
+    assert len({read_digest(sandbox.folder, node) for node in nodes}) == 1
 
 
 @pytest.mark.parametrize("is_leader_old", [False, True])
@@ -203,18 +203,18 @@ def test_snapshot_installs_across_versions(sandbox: Sandbox, old: Old, is_leader
         use_version(node, follower_version if node is lagging else leader_version)
     start_all(nodes)
     with Client([node.address for node in nodes], timeout=WAIT_S) as client:
-        eventually("all nodes are caught up", lambda: _is_caught_up(client), lagging)
+        eventually("all nodes are caught up", lambda: is_caught_up(client), lagging)
         lagging.kill()
         Workloads(old).populate(client, "while it is away")
         for _ in range(8):
             client.submit_many([TaskSpec("echo", bytes(MIB // 4)) for _ in range(8)])
         lagging.start_ready()
-        eventually("all nodes are caught up again", lambda: _is_caught_up(client), lagging)
+        eventually("all nodes are caught up again", lambda: is_caught_up(client), lagging)
         with Client(lagging.address) as follower:
             assert follower.stats()["snapshots"]["installed"] == 1
     for node in nodes:
         node.kill()
-    assert len({_digest(sandbox.folder, node) for node in nodes}) == 1
+    assert len({read_digest(sandbox.folder, node) for node in nodes}) == 1
 
 
 BROKER_WITH_EAGER_GC = """
@@ -246,7 +246,7 @@ def test_new_log_format_waits_until_all_nodes_are_upgraded(sandbox: Sandbox, old
             if client.cluster_status()["cluster"]["leader"] != leader.name:
                 client.transfer_leadership(leader.name)
             client.submit("work")
-            eventually("all nodes are caught up", lambda: _is_caught_up(client), old_node)
+            eventually("all nodes are caught up", lambda: is_caught_up(client), old_node)
 
         check_replication(n1)
         check_replication(n2)
@@ -270,13 +270,13 @@ def test_new_log_format_waits_until_all_nodes_are_upgraded(sandbox: Sandbox, old
         check_replication(n1)
 
 
-def _is_caught_up(client: Client) -> bool:
+def is_caught_up(client: Client) -> bool:
     nodes = client.cluster_status()["nodes"]
     indexes = {node.get(name) for node in nodes for name in ("commit", "applied", "checkpointed")}
     return len(indexes) == 1
 
 
-def _digest(folder: Path, node: Broker) -> bytes:
+def read_digest(folder: Path, node: Broker) -> bytes:
     """Return the digest of a stopped node's store, computed by the current code."""
     copy = folder / f"{node.name}-copy"
     shutil.copytree(node.data / "store", copy / "store")
