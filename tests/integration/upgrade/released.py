@@ -56,7 +56,7 @@ def unpack(directory: Path, commit: str) -> Path:
 
 
 def install(directory: Path, commit: str) -> Path:
-    """Like ``unpack``, but add package metadata, so that the code reports its own version instead of the current one."""
+    """Like ``unpack``, but add package metadata, so that the code reports the release's version."""
     unpack(directory, commit)
     project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
     version = tomllib.loads(project)["project"]["version"]
