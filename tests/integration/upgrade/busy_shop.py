@@ -9,7 +9,6 @@ Run as a program, the module submits tasks until the file ``STOP_LOAD`` exists, 
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 from tq import App, sleep, step
@@ -21,7 +20,7 @@ STOP_LOAD = "stop-load"
 STOP_TIMER = "stop-timer"
 TIMER_S = 5.1  # A task that sleeps for more than five seconds is suspended immediately.
 TIMEOUT_S = 60  # A task is suspended when its waits have used 2% of its timeout.
-LOAD_PAUSE_S = 0.1
+ORDERS_IN_FLIGHT = 3  # An unlimited load would starve the brokers of CPU.
 
 assert step_log.PATIENCE_MS  # Fails if the patched name no longer exists.
 step_log.PATIENCE_MS = 50  # By default, a task pauses after ten seconds, and each automatic try takes twice as long.
@@ -65,7 +64,7 @@ def double(number: int) -> int:
 @app.durable_task(name="sell")
 def sell(number: int) -> int:
     cents = charge(f"load-{number}", number)
-    sleep(0.05)
+    sleep(0.2)
     cents += double.task(number).result()
     ship(f"load-{number}")
     return cents
@@ -114,7 +113,9 @@ def run_load() -> None:
     handles = []
     while not Path(STOP_LOAD).exists():
         handles.append((double.submit(len(handles)), sell.submit(len(handles))))
-        time.sleep(LOAD_PAUSE_S)
+        if len(handles) >= ORDERS_IN_FLIGHT:
+            _plain, oldest = handles[-ORDERS_IN_FLIGHT]
+            oldest.result(timeout=TIMEOUT_S)
     for number, (plain, durable) in enumerate(handles):
         assert (plain.result(timeout=TIMEOUT_S), durable.result(timeout=TIMEOUT_S)) == (2 * number, 3 * number)
     print(len(handles))
