@@ -72,18 +72,21 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
         capacity = min(max(capacity, running), free_slots)
     claimable = sum([keys.unpack_u64(count) for _key, count in scan(txn, Table.COUNTS, keys.ready_counts(queue))])
     gated = [lane for lane in read_lanes(txn) if lane.queue == queue]
+    capacities = lane_capacities(txn, now_ms) if gated else {}
+    claimable_by_lane = {
+        lane.number: keys.unpack_u64(txn.get(Table.COUNTS, keys.count_ready(queue, lane.number))) for lane in gated
+    }
+    in_closed_lanes = sum([count for number, count in claimable_by_lane.items() if not capacities[number]])
     ready_by_lane: Counter[int] = Counter()
     lines: list[bytes] = []
-    if claimable < pending:
+    # Sampling is the expensive part, and keyed limits make no difference in a closed lane.
+    if in_closed_lanes < claimable < pending:
         ready_by_lane, lines = _count_startable(txn, _sample_heads(txn, queue_prefix), settings, running, now_ms)
     ready = claimable + ready_by_lane.total()
-    capacities = lane_capacities(txn, now_ms) if gated else {}
     taken: Counter[tuple[str, ...]] = Counter()  # Lanes with the same shared limits share their capacity.
     for lane in gated:
-        in_lane = ready_by_lane[lane.number] + keys.unpack_u64(
-            txn.get(Table.COUNTS, keys.count_ready(queue, lane.number))
-        )
-        allowed = capacities.get(lane.number, 0)
+        in_lane = ready_by_lane[lane.number] + claimable_by_lane[lane.number]
+        allowed = capacities[lane.number]
         if allowed:
             allowed = max(0, max(allowed, _running_at_rates(txn, lane, now_ms)) - taken[lane.shared])
         taken[lane.shared] += min(allowed, in_lane)

@@ -8,15 +8,17 @@ bound, which finds a starving key within one pass over the keys.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from tq import limits
 from tq.model.enums import State
 from tq.statemachine.limits import key_limits
+from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.tasks import task as t
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+
+_HEADS_AT_NAMED_LIMITS: Final = keys.limit_head(bytes([NAMED_MARK]))
 
 
 class Waiting(NamedTuple):
@@ -42,6 +44,7 @@ class OldestBlocked:
         """
         ids = [
             *self._next_heads(txn, keys.limit_head(self._queue_prefix), keys_max),
+            *self._next_heads(txn, _HEADS_AT_NAMED_LIMITS, keys_max),
             *self._next_in_order(txn, keys_max),
         ]
         if self._best_id is not None:
@@ -54,10 +57,15 @@ class OldestBlocked:
         return min(candidates if best is None else [best, *candidates], default=None)
 
     def _next_heads(self, txn: ReadTxn, prefix: bytes, keys_max: int) -> list[bytes]:
+        """Return this queue's blocked heads among the next rows. Named limits also list the heads of other queues."""
         rows = txn.scan(Table.KEYS, self._cursors.pop(prefix, prefix), keys.prefix_end(prefix), keys_max + 1)
         if len(rows) > keys_max:
             self._cursors[prefix], _value = rows.pop()
-        return [value[: limits.ID_BYTES] for _key, value in rows]
+        return [
+            value[keys.HEAD_VALUE_ID]
+            for key, value in rows
+            if not value[keys.HEAD_VALUE_MARK] and key[keys.WAITING_LANE].startswith(self._queue_prefix)
+        ]
 
     def _next_in_order(self, txn: ReadTxn, keys_max: int) -> list[bytes]:
         """Return the second task of each of the next order keys. The first one holds the key."""

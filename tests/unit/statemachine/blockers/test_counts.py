@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.statemachine.blockers.test_find import set_queue
 from tests.unit.statemachine.driver import START_MS, CountingTxn, Driver, id_of
+from tests.unit.statemachine.limits.limit_driver import LimitDriver, use
 from tq.statemachine import commands as c
 from tq.statemachine.blockers import counts
 from tq.statemachine.blockers.counts import count_blocked
@@ -95,3 +96,30 @@ def test_reads_do_not_grow_with_the_number_of_keys():
         return txn.reads
 
     assert reads(400) == reads(100)
+
+
+def test_keys_behind_a_closed_shared_limit_are_not_read():
+    def reads(key_count):
+        d = LimitDriver(api=("concurrency", "1"), tenant=("concurrency", "1"))
+        for n in range(key_count):
+            d.add([2 * n, 2 * n + 1], use("api"), use("tenant", key=f"k{n}"))
+            d.now_ms += 1
+        assert d.start() == [0]
+        assert (blocked(d), oldest(d, keys_max=key_count).since_ms) == (2 * key_count - 1, START_MS)
+        txn = CountingTxn(d.txn)
+        count_blocked(txn, 0, d.now_ms)
+        return txn.reads
+
+    assert reads(20) == reads(2)
+
+
+def test_search_finds_the_tasks_of_its_own_queue_that_a_key_of_a_named_limit_blocks():
+    d = LimitDriver(daily=("quota", "1/d"))
+    for n, queue in enumerate(["a", "b", "a", "b"]):
+        d.add([n], use("daily", key="acme"), queue=queue)
+        d.now_ms += 1
+    assert d.start() == [0]
+    for name, n in [("a", 2), ("b", 1)]:
+        queue = d.machine.queue_number(name)
+        lines = count_blocked(d.txn, queue, d.now_ms).lines
+        assert OldestBlocked(queue).search(d.txn, lines, 10) == (START_MS + n, id_of(n))
