@@ -15,7 +15,7 @@ from tq.config import PeerEntry
 from tq.errors import Backpressure, InvalidRequest, NotLeader, Unsupported
 from tq.protocol import messages as m
 from tq.raft.log.damage_messages import describe_removed_node
-from tq.raft.log.voter_lists import PATH
+from tq.raft.log.voter_lists import PATH, MemberState
 from tq.raft.membership.bootstrap import Identity
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
@@ -227,10 +227,10 @@ def test_opposite_change_is_ordered_after_pending_change() -> None:
     adding, voting = broker.leadership.membership, broker.node.membership
     adding.add("n4", lambda _answer: None)
     with pytest.raises(Backpressure):
-        adding.remove("n4")
+        adding.remove("n4", lambda _answer: None)
     cluster.run_until(lambda: "n4" in voting.members, 1_000, "n4 is added")
     cluster.run(100)
-    adding.remove("n4")
+    adding.remove("n4", lambda _answer: None)
     with pytest.raises(Backpressure):
         adding.add("n4", lambda _answer: None)
     cluster.run_until(lambda: "n4" not in voting.members, 1_000, "n4 is gone")
@@ -565,3 +565,24 @@ def test_old_membership_list_restores_no_member(old: str) -> None:
     assert voters(cluster) == tuple(sorted(expected_records))
     assert cluster.broker("n4").node.membership.records == expected_records
     assert gone not in cluster.hosts["n4"].reachable
+
+
+def test_acknowledged_removal_survives_loss_of_leader() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, removed, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    cluster.run(1_000)
+    node, committed = cluster.broker(leader).node, []
+
+    def record_commit(_result: object) -> None:
+        membership = node.membership
+        is_leaving = membership.records[removed].state is MemberState.LEAVING
+        committed.append(is_leaving and membership.list_index <= node.commit_queue.commit_index)
+
+    cluster.broker(leader).leadership.membership.remove(removed, record_commit)
+    cluster.run_until(lambda: bool(committed), 1_000, "the removal is acknowledged")
+    assert committed == [True]
+    cluster.kill(leader)
+    cluster.start(leader)
+    cluster.run_until(lambda: bool(voters(cluster)) and removed not in voters(cluster), READY_MS + 8_000, "it is gone")

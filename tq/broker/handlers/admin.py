@@ -240,7 +240,7 @@ class AdminHandlers:
                 if change == "add":
                     membership.add(node, done)
                 elif change == "remove":
-                    done(membership.remove(node))
+                    membership.remove(node, done)
                 else:
                     self._leadership.node_replacement.replace(node, arguments.get("incarnation"), done)
 

@@ -45,7 +45,6 @@ class MembershipManager:
         self._reachable = context.router.reachable
         self._has_peer_listener = len(context.config.cluster.peers) > 1
         # Wakes the broker's event loop.
-        self._wake = context.wake
         self._log = context.log
         self._node_replacement = node_replacement
         # Returns an error while some node is too old to read membership changes, or else None.
@@ -124,8 +123,8 @@ class MembershipManager:
             name, request.incarnation if record is None else record.incarnation, done
         )
 
-    def remove(self, name: object) -> dict[str, Any]:
-        """Start removing a node from the cluster, and return the current members.
+    def remove(self, name: object, done: AdmissionCallback) -> None:
+        """Start removing a node from the cluster, and call ``done`` with the members once that decision is committed.
 
         If another node was added to replace it, the node leaves only once that replacement can vote. Nothing happens if
         the node is not a member or is already leaving.
@@ -136,7 +135,9 @@ class MembershipManager:
         node, name = self._node, parse_node_id(name)
         self._node_replacement.check_is_leader()
         self._check_no_change_pending()
+        self._node_replacement.check_capacity()
         record = node.membership.records.get(name)
+        index = node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is not None and record.state is not MemberState.LEAVING:
             # Every node must run a version that supports membership changes.
             self._check_format()
@@ -144,9 +145,7 @@ class MembershipManager:
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.
             _, index = node.remove_member(name)
             self._log.warning("removing node", peer=name, index=index)
-            # Wake the broker's event loop, so that it replicates the change without delay.
-            self._wake()
-        return {"members": node.membership.members}
+        self._node_replacement.wait_for_removal(index, done)
 
     def tick(self) -> None:
         """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval.

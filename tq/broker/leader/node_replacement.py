@@ -23,7 +23,7 @@ AdmissionCallback = Callable[[dict[str, Any] | TqError], None]
 
 
 class NodeReplacement:
-    """Admits new data directories, and notifies requesters when a replacement or addition is committed.
+    """Admits new data directories, and notifies requesters when a replacement, addition or removal is committed.
 
     Args:
         reachable: A live view of the reachable nodes.
@@ -42,6 +42,7 @@ class NodeReplacement:
         self._log = log
         # The requests that wait for a commit, as (node ID, ID of its data directory, callback).
         self._waiting: list[tuple[str, bytes, AdmissionCallback]] = []
+        self._removals: list[tuple[int, int, AdmissionCallback]] = []  # (term, log index, callback)
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
         """Let the member ``name`` rejoin the cluster with a new data directory, for example after it lost its disk.
@@ -85,9 +86,18 @@ class NodeReplacement:
         self._wake()
         self.run_once()
 
+    def wait_for_removal(self, index: int, done: AdmissionCallback) -> None:
+        """Call ``done`` with the members once the log entry at ``index``, which starts a removal, is committed.
+
+        An earlier response could acknowledge a removal that the next leader never receives.
+        """
+        self._removals.append((self._node.term, index, done))
+        self._wake()
+        self.run_once()
+
     def check_capacity(self) -> None:
-        """Raise Backpressure if too many requests to add or rebuild a node are already waiting to be committed."""
-        if len(self._waiting) >= WAITING_MAX:
+        """Raise Backpressure if too many membership requests are already waiting to be committed."""
+        if len(self._waiting) + len(self._removals) >= WAITING_MAX:
             raise Backpressure(
                 f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
                 retry_after=1,
@@ -97,11 +107,18 @@ class NodeReplacement:
         """Respond to each waiting request to add or rebuild a node, if the log entry that admits the node is now
         committed.
 
-        The entry must name the same data directory (``incarnation``) as the request. All other requests keep waiting.
+        The entry must name the same data directory (``incarnation``) as the request. Also respond to each committed
+        removal. All other requests keep waiting.
         """
-        if not self._waiting:
+        if not self._waiting and not self._removals:
             return
         node = self._node
+        removals, self._removals = self._removals, []
+        for term, index, done in removals:
+            if node.term == term and index <= node.commit_queue.commit_index:
+                done({"members": node.membership.members})
+            else:
+                self._removals.append((term, index, done))
         waiting, self._waiting = self._waiting, []
         for name, incarnation, done in waiting:
             record: MemberRecord | None = node.membership.records.get(name)
@@ -112,9 +129,10 @@ class NodeReplacement:
                 done({"cluster": self._cluster_id, "index": record.index, "members": members})
 
     def on_leadership_lost(self) -> None:
-        """Fail the requests to add or rebuild a node that are not committed yet. The next leader may overwrite them."""
+        """Fail the membership requests that are not committed yet. The next leader may overwrite them."""
         waiting, self._waiting = self._waiting, []
-        for _name, _incarnation, done in waiting:
+        removals, self._removals = self._removals, []
+        for *_request, done in (*waiting, *removals):
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_is_leader(self) -> None:
