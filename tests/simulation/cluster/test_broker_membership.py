@@ -586,3 +586,25 @@ def test_acknowledged_removal_survives_loss_of_leader() -> None:
     cluster.kill(leader)
     cluster.start(leader)
     cluster.run_until(lambda: bool(voters(cluster)) and removed not in voters(cluster), READY_MS + 8_000, "it is gone")
+
+
+def test_cancelled_removal_is_acknowledged_after_its_commit() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, removed, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    cluster.run(1_000)
+    node, manager, committed = cluster.broker(leader).node, cluster.broker(leader).leadership.membership, []
+
+    def record_commit(_result: object) -> None:
+        membership = node.membership
+        is_leaving = membership.records[removed].state is MemberState.LEAVING
+        committed.append(not is_leaving and membership.list_index <= node.commit_queue.commit_index)
+
+    cluster.kill("n4")  # The removal waits for this replacement.
+    manager.remove(removed, lambda _answer: None)
+    cluster.run(200)
+    assert node.membership.records[removed].state is MemberState.LEAVING
+    manager.add(removed, record_commit)
+    cluster.run_until(lambda: bool(committed), 1_000, "the cancellation is acknowledged")
+    assert committed == [True]

@@ -44,7 +44,6 @@ class MembershipManager:
         self._address_book = context.router.address_book
         self._reachable = context.router.reachable
         self._has_peer_listener = len(context.config.cluster.peers) > 1
-        # Wakes the broker's event loop.
         self._log = context.log
         self._node_replacement = node_replacement
         # Returns an error while some node is too old to read membership changes, or else None.
@@ -107,6 +106,7 @@ class MembershipManager:
         # Only a limited number of such requests may be waiting to be committed.
         self._node_replacement.check_capacity()
         record = self._node.membership.records.get(name)
+        index = self._node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is None:
             request = self._check_can_join(name, self._address_book.nodes)
             # If an earlier request is already adding this node, only wait for the same log entry.
@@ -118,10 +118,8 @@ class MembershipManager:
         elif record.state is MemberState.LEAVING:
             _, index = self._node.cancel_removal(name)
             self._log.warning("node removal cancelled", peer=name, index=index)
-        # Call ``done`` once the log entry that admits the node's data directory (its incarnation) is committed.
-        self._node_replacement.wait_for_admission(
-            name, request.incarnation if record is None else record.incarnation, done
-        )
+        incarnation = request.incarnation if record is None else record.incarnation
+        self._node_replacement.wait_for_admission(name, incarnation, done, index)
 
     def remove(self, name: object, done: AdmissionCallback) -> None:
         """Start removing a node from the cluster, and call ``done`` with the members once that decision is committed.

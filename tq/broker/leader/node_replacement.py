@@ -40,8 +40,8 @@ class NodeReplacement:
         self._reachable = reachable
         self._wake = wake
         self._log = log
-        # The requests that wait for a commit, as (node ID, ID of its data directory, callback).
-        self._waiting: list[tuple[str, bytes, AdmissionCallback]] = []
+        # The requests that wait for a commit, as (node ID, ID of its data directory, log index, callback).
+        self._waiting: list[tuple[str, bytes, int, AdmissionCallback]] = []
         self._removals: list[tuple[int, int, AdmissionCallback]] = []  # (term, log index, callback)
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
@@ -75,13 +75,13 @@ class NodeReplacement:
         """Return whether a request is already waiting for this directory to be admitted."""
         return any(waiting[:2] == (name, incarnation) for waiting in self._waiting)
 
-    def wait_for_admission(self, name: str, incarnation: bytes, done: AdmissionCallback) -> None:
+    def wait_for_admission(self, name: str, incarnation: bytes, done: AdmissionCallback, index: int = 0) -> None:
         """Call ``done`` once the log entry is committed that lets the node ``name`` take part with its data directory.
 
-        ``incarnation`` is the ID of that directory. The entry may be committed already, so this also checks
-        immediately.
+        ``incarnation`` is the ID of that directory. The entry at ``index``, which may cancel the node's removal, must
+        be committed too. Both may be committed already, so this also checks immediately.
         """
-        self._waiting.append((name, incarnation, done))
+        self._waiting.append((name, incarnation, index, done))
         # Run the Raft node's loop, which replicates the entry.
         self._wake()
         self.run_once()
@@ -120,10 +120,11 @@ class NodeReplacement:
             else:
                 self._removals.append((term, index, done))
         waiting, self._waiting = self._waiting, []
-        for name, incarnation, done in waiting:
+        for name, incarnation, index, done in waiting:
             record: MemberRecord | None = node.membership.records.get(name)
-            if record is None or record.incarnation != incarnation or record.index > node.commit_queue.commit_index:
-                self._waiting.append((name, incarnation, done))
+            commit_index = node.commit_queue.commit_index
+            if record is None or record.incarnation != incarnation or max(record.index, index) > commit_index:
+                self._waiting.append((name, incarnation, index, done))
             else:
                 members = {id: member.incarnation for id, member in node.membership.records.items()}
                 done({"cluster": self._cluster_id, "index": record.index, "members": members})
