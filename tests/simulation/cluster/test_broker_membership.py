@@ -305,6 +305,18 @@ def test_node_with_unreachable_address_is_not_added() -> None:
     assert cluster.broker("n1").node.membership.members == ["n1", "n2", "n3"]
 
 
+def test_addition_can_be_retried_while_the_members_are_still_connecting() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    manager = cluster.broker(cluster.elect()).leadership.membership
+    cluster.add_host("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: manager.join_requests.find("n4") is not None, 5_000, "n4 asks to join")
+    with pytest.raises(Backpressure):
+        manager.add("n4", lambda _answer: None)
+    assert "n4" in change(cluster, "add", "n4")["members"]
+
+
 def test_vm_snapshot_from_before_growth_is_rejected() -> None:
     """The restored node would become a second leader, even if the snapshot is only seconds old."""
     cluster = SimCluster(1, size=1)

@@ -245,6 +245,12 @@ class MembershipManager:
                     f"cluster.peers on {name}. If that machine replaces {node.id}, start it with the ID {node.id}"
                 )
         if obstacle := self.join_requests.find_unreachable_from(name):
+            if obstacle.is_untried:  # For example, a new leader checks every connection again.
+                raise Backpressure(
+                    f"cannot add {name} yet: {obstacle.member} is still connecting to it at {entry.peer}. Nothing was "
+                    "changed. Try again in a moment",
+                    retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
+                )
             raise InvalidRequest(
                 f"cannot add {name}: {obstacle.member} cannot reach it at {entry.peer}: {obstacle.reason}"
             )

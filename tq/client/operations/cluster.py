@@ -191,7 +191,8 @@ class ClusterOperations(BaseOperations):
 
         Raises:
             InvalidRequest: The node cannot be added now. The message gives the reason.
-            Backpressure: The previous membership change is still in progress. Try again later.
+            Backpressure: The previous membership change is still in progress, or the members are still connecting to
+                the node. Try again later.
         """
         yield from self._change_cluster("add", {"node": check_text("node", node)}, timeout)
 
