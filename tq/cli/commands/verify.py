@@ -71,7 +71,7 @@ def run(
     """Simulate clusters under random faults, and check that tq keeps its guarantees.
 
     The faults include power loss, killed and paused processes, network partitions and delays, lost messages, full and
-    failing disks, and clock skew. Each run takes about a second and can be reproduced exactly from its seed.
+    failing disks, and clock skew. Each run takes a few seconds and can be reproduced exactly from its seed.
 
     If a guarantee is violated, the exit code is 1 and the last line of output shows the command that reproduces the
     run.
