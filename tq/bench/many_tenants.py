@@ -21,7 +21,7 @@ from tq.bench.testbed import DEFAULT_QUEUE, BenchCluster
 QUEUE: Final = "limited"
 TASKS_PER_TENANT: Final = 10
 BASELINE_TENANTS: Final = 100
-ALTERNATIONS: Final = 5
+ALTERNATIONS: Final = 11
 STARTS_PER_SECOND: Final = 100
 """The shared rate while the cost of a start is measured."""
 TRICKLE_PER_SECOND: Final = 1

@@ -87,6 +87,9 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
     ``ready_rows`` are the leased tasks' rows in the index of ready tasks. Their keys hold ``255 - priority``, so that
     high priorities sort first.
     """
+    lane_keys = {key[keys.READY_KEY_LANE] for key, _ in ready_rows}
+    if ctx.queue_settings.fair_ordinals.keys().isdisjoint(map(keys.unpack_queue, lane_keys)):
+        return
     rounds: dict[tuple[int, int], int] = {}
     for key, _ in ready_rows:
         queue, _type, inverted_priority, round_, _ordinal = keys.READY.unpack(key)

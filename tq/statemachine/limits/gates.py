@@ -16,7 +16,7 @@ from tq.model.named_limits import LimitUse
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.gated_lanes import GatedLane, Place, count_better, start_ms
 from tq.statemachine.limits.limit_index import LimitIndex
-from tq.statemachine.limits.named_limit import UNLIMITED, NamedLimit, read_named_limit
+from tq.statemachine.limits.named_limit import UNLIMITED, NamedLimit
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -56,18 +56,21 @@ class Gates:
     def limit(self, id: bytes) -> NamedLimit:
         limit = self._loaded.get(id) or self._read.get(id)
         if limit is None:
-            limit = self._read[id] = read_named_limit(self._txn, id, self._index.definitions)
+            limit = self._read[id] = self._index.peek_limit(self._txn, id)
         assert isinstance(limit, NamedLimit)
         return limit
 
     def is_open(self, lane: GatedLane, *, has_head_starts: bool = True) -> bool:
         """Return whether the lane has a ready task that its shared limits allow to start."""
         self._index.lanes.refresh(self._txn)
-        if lane.first is None or any(self.limit(id).paused_until_ms > self.now_ms for id in lane.keyed_ids):
+        if lane.first is None:
             return False
-        if not has_head_starts:
-            return all(self.limit(id).is_open(self.now_ms) for id in lane.shared_ids)
-        return all(self.admits(self.limit(id), lane.first) for id in lane.shared_ids)
+        # Shared limits come first, because a lane with a backlog is usually closed by one of them.
+        for id in lane.shared_ids:
+            limit = self.limit(id)
+            if not (self.admits(limit, lane.first) if has_head_starts else limit.is_open(self.now_ms)):
+                return False
+        return all(self.limit(id).paused_until_ms <= self.now_ms for id in lane.keyed_ids)
 
     def admits(self, limit: NamedLimit, place: Place) -> bool:
         """Return whether one limit allows a start now. Lanes are ranked only while that makes a difference."""

@@ -9,6 +9,7 @@ from tq.model import cbor
 from tq.model.named_limits import LimitUse, uses_from_wire
 from tq.statemachine.limits.definitions import read_definitions
 from tq.statemachine.limits.gated_lanes import LaneIndex, Place, add_count
+from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -59,6 +60,24 @@ class LimitIndex:
         self.lanes = LaneIndex(txn)
         self.charges_by_session: dict[bytes, int] = {}
         self.requests_by_group: dict[bytes, int] = {}
+        self._peeked: dict[bytes, tuple[object, NamedLimit]] = {}
+
+    def peek_limit(self, txn: ReadTxn, id: bytes) -> NamedLimit:
+        """Return the stored state of a limit or key, which the caller must not change.
+
+        Every claim checks the shared limits of its queues, so these are decoded again only after a change.
+        """
+        definition = self.definitions.get(id)
+        if definition is None:
+            return read_named_limit(txn, id, self.definitions)
+        source = txn.get(Table.KEYS, keys.key_limit(id)), definition.kind, definition.value, *definition.former_rates
+        peeked_source, limit = self._peeked.get(id, (None, None))
+        if limit is None or peeked_source != source:
+            if len(self._peeked) > len(self.definitions):  # Some belong to deleted limits.
+                self._peeked.clear()
+            limit = read_named_limit(txn, id, self.definitions)
+            self._peeked[id] = source, limit
+        return limit
 
     def load_charges(self, txn: ReadTxn) -> None:
         """Count the stored charges. Only commands need the counts."""

@@ -17,9 +17,11 @@ from tq.statemachine.limits.named_limit import HEAD_STARTS_MAX, NEVER, NamedLimi
 def finish_entry(ctx: ApplyContext) -> None:
     """Put the open lanes that this entry has affected into ``ctx.newly_ready``, with the best lane first."""
     lanes = ctx.named_limits.lanes
-    gates = key_limits.gates(ctx)
     # Tasks that became ready in a gated lane are claimable only if the lane is open.
     candidates = {number for _queue, number in ctx.newly_ready if number & NEEDS_LIMITS}
+    if not (candidates or lanes.changed or ctx.key_limits):
+        return
+    gates = key_limits.gates(ctx)
     for number in candidates:
         del ctx.newly_ready[lanes.by_number[number].queue, number]
     # A change to a lane can change the ranking at all its limits.
