@@ -133,7 +133,7 @@ class NodeReplacement:
         """Fail the membership requests that are not committed yet. The next leader may overwrite them."""
         waiting, self._waiting = self._waiting, []
         removals, self._removals = self._removals, []
-        for *_request, done in (*waiting, *removals):
+        for done in [*(request[-1] for request in waiting), *(request[-1] for request in removals)]:
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_is_leader(self) -> None:
