@@ -49,6 +49,7 @@ nav:
       - docs/troubleshooting.md
   - Reference:
       - docs/guarantees.md
+      - docs/consistency.md
       - Python API:
           - docs/api.md
           - docs/api/tasks.md
