@@ -34,7 +34,7 @@ from tq.util.receive_budget import SMALL_BYTES, ReceiveBudget
 
 ACCEPTS_MAX = 64  # Connections accepted before yielding to the event loop.
 HANDSHAKE_STEPS_MAX = 8  # Per turn of the event loop. A step takes up to a few milliseconds.
-READS_MAX = 64  # The connections that are read in one turn.
+READS_MAX = 128  # The connections that are read in one turn.
 DEADLINE_UPDATE_S = 1.0  # Moving the idle deadline after every read would cost more than the read.
 LOG_INTERVAL_S = 1.0
 HTTP_WRONG_PORT_RESPONSE: Final = (

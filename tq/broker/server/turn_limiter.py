@@ -11,11 +11,16 @@ import trio
 
 
 class TurnLimiter:
-    """Lets ``count_max`` tasks proceed per turn. It does nothing between turns until that many have proceeded."""
+    """Lets about ``count_max`` tasks proceed per turn.
+
+    Refilling the capacity takes a task, so it happens only once half of it is used, and not in every turn. A turn with
+    up to half of ``count_max`` tasks therefore delays none of them, and the turn of a refill can have that many more.
+    """
 
     def __init__(self, count_max: int) -> None:
         self._count_max = count_max
-        self._remaining = count_max  # While this is 0, `_refill` is running.
+        self._remaining = count_max
+        self._is_refilling = False
         self._queue: dict[trio.Event, None] = {}  # Served oldest first.
         self._stack: dict[trio.Event, None] = {}  # Served newest first, and only if the queue is empty.
 
@@ -24,7 +29,8 @@ class TurnLimiter:
         if not self._remaining:
             return False
         self._remaining -= 1
-        if not self._remaining:
+        if not self._is_refilling and self._remaining <= self._count_max // 2:
+            self._is_refilling = True
             trio.lowlevel.spawn_system_task(self._refill)
         return True
 
@@ -45,6 +51,7 @@ class TurnLimiter:
 
     async def _refill(self) -> None:
         """Wake ``count_max`` waiting tasks in each turn, until a turn has capacity left."""
+        self._remaining = 0
         while True:
             for woken_count in range(self._count_max):
                 if self._queue:
@@ -53,7 +60,7 @@ class TurnLimiter:
                 elif self._stack:
                     wakeup, _ = self._stack.popitem()
                 else:
-                    self._remaining = self._count_max - woken_count
+                    self._remaining, self._is_refilling = self._count_max - woken_count, False
                     return
                 wakeup.set()
             await trio.lowlevel.checkpoint()

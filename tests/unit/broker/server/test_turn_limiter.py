@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+import pytest
 import trio
 import trio.testing
 
@@ -32,10 +33,11 @@ async def test_thousands_of_ready_tasks_are_spread_over_turns() -> None:
     assert list(per_turn.values()) == [10] * 300
 
 
-async def test_lone_task_never_waits() -> None:
-    limiter = TurnLimiter(3)
-    for _ in range(10):
-        assert limiter.try_proceed()
+@pytest.mark.parametrize("count", [1, 3, 5])
+async def test_turns_with_half_of_the_limit_never_wait(count: int) -> None:
+    limiter = TurnLimiter(10)
+    for _ in range(20):
+        assert [limiter.try_proceed() for _ in range(count)] == [True] * count
         await trio.testing.wait_all_tasks_blocked()
 
 
