@@ -22,8 +22,10 @@ TIMER_S = 5.1  # A task that sleeps for more than five seconds is suspended imme
 TIMEOUT_S = 60  # A task is suspended when its waits have used 2% of its timeout.
 ORDERS_IN_FLIGHT = 3  # An unlimited load would starve the brokers of CPU.
 
-assert step_log.PATIENCE_MS  # Fails if the patched name no longer exists.
-step_log.PATIENCE_MS = 50  # By default, a task pauses after ten seconds, and each automatic try takes twice as long.
+# The test process imports this module too. A patch there would change every other test that runs in that process.
+if "DEPLOY" in os.environ:
+    assert step_log.PATIENCE_MS  # Fails if the patched name no longer exists.
+    step_log.PATIENCE_MS = 50  # By default, a task pauses after ten seconds, and each automatic try doubles that.
 
 app = App()
 approved = app.promise("approved", int)
