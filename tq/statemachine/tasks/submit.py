@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import operator
 import struct
+from collections import Counter
 from itertools import groupby
 from typing import Any, Final
 
@@ -83,6 +84,7 @@ _significant_options: Final = operator.itemgetter(
 )
 """Extract the options that require the general path. Opaque options are only passed on to the worker."""
 _DEFAULT_OPTIONS: Final = _significant_options(Spec(b"", "", b""))
+_queue_of_kind: Final = operator.itemgetter(1)
 _TTL_DEFAULT: Final = limits.RESULT_TTL_MS_DEFAULT
 _RETRY_DEFAULT: Final = Retry()
 _HEADER_PARTS: Final = struct.Struct(f">{FRONT_BYTES - 4}sI{HEADER_BYTES - FRONT_BYTES - 4}sI")
@@ -157,10 +159,7 @@ def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
     # These three are keyed by queue number. `fair_ordinals` has an entry for each queue that uses round-robin order.
     if not settings.with_defaults and not settings.length_limits and not settings.fair_ordinals:
         return True
-    counts: dict[str, int] = {}
-    for _, queue, _ in kinds:
-        counts[queue] = counts.get(queue, 0) + 1
-    for queue, count in counts.items():
+    for queue, count in Counter(map(_queue_of_kind, kinds)).items():
         queue_number = ctx.queues.numbers.get(queue)
         if queue_number in settings.with_defaults or queue_number in settings.fair_ordinals:
             return False
