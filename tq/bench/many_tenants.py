@@ -33,6 +33,8 @@ SUBMITTERS: Final = 3
 SUBMIT_SECONDS_MAX: Final = 300.0
 PAUSE_SECONDS: Final = 86_400.0
 _RATE, _SLOTS, _QUOTA = "api", "tenant.slots", "tenant.daily"
+# Throughput is the growth of the number of retained tasks, and a fast machine reaches the default maximum.
+_KEEP_COMPLETED: Final = {"retention": {"finished_keep_tasks": 100_000_000}}
 
 RunLoad = Callable[[BenchCluster], tuple[float, float]]
 """Runs tasks without limits in the default queue. Returns the tasks per second and the leader's µs per task."""
@@ -41,11 +43,11 @@ RunLoad = Callable[[BenchCluster], tuple[float, float]]
 def measure(nodes: int, tasks: int, seconds: float, run_load: RunLoad) -> Iterator[Measurement]:
     """Block ``tasks`` tasks, and measure the cost of starting them and their effect on another queue."""
     tenants = tasks // TASKS_PER_TENANT
-    with BenchCluster(nodes) as crowded:
+    with BenchCluster(nodes, settings=_KEEP_COMPLETED) as crowded:
         cpu_before = host_info.read_cpu_seconds(crowded.broker.pid)
         _fill(crowded.client, tenants, tasks)
         submit_us = (host_info.read_cpu_seconds(crowded.broker.pid) - cpu_before) * 1e6 / tasks
-        with BenchCluster(nodes) as baseline:
+        with BenchCluster(nodes, settings=_KEEP_COMPLETED) as baseline:
             clusters = (crowded, baseline)
             for cluster in clusters:
                 cluster.start_workers(WORKERS, SLOTS, arguments=["--queues", f"{QUEUE},{DEFAULT_QUEUE}"])
