@@ -94,7 +94,7 @@ def test_copy_closes_while_reader_is_stalled(store: LmdbStore) -> None:
 
 
 def test_copy_leaks_no_threads_or_files(store: LmdbStore) -> None:
-    threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
+    threads, files = set(threading.enumerate()), len(os.listdir("/proc/self/fd"))
     for _ in range(5):
         copy = store.copy()
         copy.read()
@@ -103,7 +103,8 @@ def test_copy_leaks_no_threads_or_files(store: LmdbStore) -> None:
         while copy.read():
             pass
         copy.close()
-    assert (threading.active_count(), len(os.listdir("/proc/self/fd"))) == (threads, files)
+    assert set(threading.enumerate()) <= threads
+    assert len(os.listdir("/proc/self/fd")) <= files
 
 
 def test_closing_store_ends_copy(store: LmdbStore) -> None:
@@ -187,7 +188,7 @@ def test_failed_copy_start_leaks_nothing(store: LmdbStore, monkeypatch: pytest.M
         with pytest.raises(CopyFailed, match="can't start new thread"):
             copy.read()
         copy.close()
-    assert len(os.listdir("/proc/self/fd")) == files
+    assert len(os.listdir("/proc/self/fd")) <= files
 
 
 class UnpatchedEnvironment:

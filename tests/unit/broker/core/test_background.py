@@ -75,6 +75,6 @@ def test_close_waits_for_the_job():
     gate.set()
     work.close()
     assert done.is_set()
-    before = threading.active_count()
+    before = set(threading.enumerate())
     ThreadRunner().close()
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
