@@ -5,6 +5,7 @@ By default, only instructions in tq count. An injected exception simulates one f
 
 from __future__ import annotations
 
+import dis
 import gc
 import os
 import random
@@ -27,9 +28,17 @@ class Interrupted(BaseException):
 
 
 def inject_at(
-    position: int, do: Callable[[], object], call: Callable[[], object], paths: tuple[str, ...] = (PACKAGE_DIR,)
+    position: int,
+    do: Callable[[], object],
+    call: Callable[[], object],
+    paths: tuple[str, ...] = (PACKAGE_DIR,),
+    postpone: Callable[[FrameType], bool] = lambda _frame: False,
 ) -> int:
-    """Call ``do`` at the given instruction of ``call``. Return the number of instructions that were traced."""
+    """Call ``do`` at the given instruction of ``call``. Return the number of instructions that were traced.
+
+    ``do`` moves to a later instruction while the current one is a no-op, or while ``postpone`` is true for its frame.
+    Position 0 only counts the instructions.
+    """
     seen = 0
 
     def trace(frame: FrameType, event: str, _arg: Any) -> Any:
@@ -44,7 +53,7 @@ def inject_at(
             frame.f_trace_lines = False
         elif event == "opcode":
             seen += 1
-            if seen == position:
+            if 0 < position <= seen and not _is_at_no_op(frame) and not postpone(frame):
                 sys.settrace(None)
                 do()
         return trace
@@ -62,6 +71,11 @@ def inject_at(
         if was_collecting:
             gc.enable()
     return seen
+
+
+def _is_at_no_op(frame: FrameType) -> bool:
+    # Python never raises an exception at these instructions, so its compiler may leave them outside a `try` block.
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("NOP", "NOT_TAKEN")
 
 
 def in_own_thread(test: Callable[..., None]) -> Callable[..., None]:
