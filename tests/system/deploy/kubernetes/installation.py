@@ -96,6 +96,10 @@ class Installation:
             (self.folder / name).write_text(re.sub(r"minReadySeconds: \d+", "minReadySeconds: 2", text))
             self.run(f"kubectl apply --filename {name}")
 
+    def delete_pods(self, selection: str) -> None:
+        # kubectl can mistake a recreated pod for the deleted one, and wait forever (kubernetes#135562).
+        self.run(f"kubectl delete pod --wait=false {selection}")
+
     def tq(self, arguments: str) -> Any:
         """Run a CLI command in the first broker's pod, and return its parsed output."""
         return json.loads(self.run(f"kubectl exec tq-0 -- tq {arguments} --output=json"))

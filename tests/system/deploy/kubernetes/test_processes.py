@@ -130,7 +130,7 @@ def test_readiness_needs_a_quorum_and_all_pods_can_restart_at_once(real: Install
     assert first.status_of("metrics", "/health/live") == 200
     real.eventually("the quorum is ready", lambda: all(p.status_of("metrics", "/health/ready") == 200 for p in others))
 
-    real.run("kubectl delete pod --selector=app=tq")
+    real.delete_pods("--selector=app=tq")
     real.wait_for_brokers(IMAGE)
     assert queues_with_tasks(real) == {"kept"}
 

@@ -47,7 +47,8 @@ def test_update_waits_for_a_broker_that_was_already_down(simulated: Installation
 def test_update_waits_for_a_broker_that_goes_down_during_it(simulated: Installation) -> None:
     start(simulated)
     simulated.run("""kubectl patch statefulset tq --patch '{"spec": {"minReadySeconds": 3600}}'""")
-    simulated.run("kubectl set image statefulset/tq broker=tq:2\nkubectl delete pod tq-2")
+    simulated.run("kubectl set image statefulset/tq broker=tq:2")
+    simulated.delete_pods("tq-2")
     simulated.eventually("tq-2 is updated", lambda: simulated.images().get("tq-2") == "tq:2")
     simulated.wait_for_updater("pausing")
     take_down(simulated, "tq-0")
@@ -95,7 +96,7 @@ def test_crashing_brokers_are_repaired_by_deleting_their_pods(simulated: Install
     simulated.run("kubectl wait pod/tq-0 pod/tq-1 pod/tq-2 --for=jsonpath='{.status.phase}'=Running --timeout=5m")
     simulated.apply("tq:1")
     simulated.wait_for_updater("blocked")
-    simulated.run("kubectl delete pod --selector=app=tq")
+    simulated.delete_pods("--selector=app=tq")
     simulated.wait_for_brokers("tq:1")
 
 
