@@ -703,4 +703,5 @@ class WorkerCore:
 
 def is_permanent_rejection(error: TqError) -> bool:
     """Return whether the error will persist until an operator fixes something."""
-    return not error.retryable and not isinstance(error, InternalError)
+    # A session can be lost before its declarations are applied. Registering again opens a new one.
+    return not error.retryable and not isinstance(error, (InternalError, SessionLost))
