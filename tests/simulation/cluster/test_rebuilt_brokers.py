@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.simulation.cluster.test_broker_membership import READY_MS, add, change, voters
 from tests.simulation.cluster.test_cluster_scripts import (
     ScriptClient,
     assert_replicas_equal,
@@ -78,6 +79,46 @@ def test_rebuilt_broker_catches_up_and_forms_quorum(is_cut: bool) -> None:
     again.submit(101)
     for number in (0, 29, 100, 101):
         assert again.call(m.GetTask, task_id(number), linearizable=True).task["state"] == "pending"
+    assert_replicas_equal(cluster)
+
+
+@pytest.mark.parametrize("removed", [["n2"], ["n2", "n3"]], ids=["one listed peer is left", "no listed peer is left"])
+@pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
+def test_rebuilt_broker_follows_leader_that_its_configuration_omits(is_cut: bool, removed: list[str]) -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    added = ["n4", "n5"][: len(removed)]
+    add(cluster, *added)
+    for name in removed:
+        change(cluster, "remove", name)
+    members = {*cluster.hosts} - {*removed}
+    cluster.run_until(lambda: set(voters(cluster)) == members, 4 * READY_MS, "the voters are replaced")
+    cluster.run(1_000)
+    for name in removed:
+        cluster.kill(name)
+        del cluster.hosts[name]
+    for name, host in cluster.hosts.items():
+        if is_cut:
+            cluster.kill(name)
+            host.segment_bytes, host.keep_bytes = 1_500, 0
+            cluster.start(name)
+    change(cluster, "transfer", "n4", to="n4")
+    cluster.run_until(lambda: cluster.leader() == "n4", 3_000, "n4 leads")
+    script_client = ScriptClient(cluster, "n4")
+    for number in range(30):
+        script_client.submit(number)
+    lose_disk(cluster, "n1")
+    cluster.run(3_000)
+    installations = cluster.installations
+
+    rebuilt(cluster, script_client, "n1")
+
+    script_client.submit(100)
+    index = cluster.broker("n4").applied_index
+    cluster.run_until(lambda: cluster.broker("n1").applied_index >= index, 20_000, "n1 has caught up")
+    assert (cluster.installations > installations) == is_cut
+    ScriptClient(cluster, "n1").submit(101)
     assert_replicas_equal(cluster)
 
 

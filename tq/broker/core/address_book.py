@@ -83,9 +83,10 @@ class AddressBook:
     def update_address(self, entry: PeerEntry) -> bool:
         """Record the address that a member has announced, and return whether it has changed.
 
-        The address applies until the log records a different one for that member.
+        The address applies until the log records a different one for that member. It may be the first that this node
+        learns: a rebuilt node starts with the members' IDs but without a log, and ``cluster.peers`` may be outdated.
         """
-        if self.find(entry.id) in (None, entry):
+        if entry.id not in self.peer_ids or self.find(entry.id) == entry:
             return False
         # Keep the addresses that the log has now, so that ``refresh`` can tell when the log gets newer ones.
         self._announced[entry.id] = entry, self.logged_addresses(entry.id)
