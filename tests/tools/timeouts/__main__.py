@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import signal
 import sys
 import time
 from collections import Counter
@@ -73,9 +74,13 @@ def run(sandbox: Sandbox, in_threads: int, in_processes: int) -> Report:
 
 def _stop(worker: Process, problems: Counter[str]) -> str:
     """Stop a worker, and return its log."""
-    if (code := worker.stop(STALL_S)) != 0:
+    code = worker.stop(STALL_S)
+    log = worker.log.read_text(errors="replace")
+    # A worker that is restarting has no signal handler yet, and holds no tasks.
+    is_restarting = log.rfind("worker restarting") > log.rfind("worker started")
+    if code != 0 and not (is_restarting and code == -signal.SIGTERM):
         problems[f"the worker for {worker.name} exited with code {code}"] += 1
-    return worker.log.read_text(errors="replace")
+    return log
 
 
 def _wait_for_subprocesses(sandbox: Sandbox) -> list[psutil.Process]:
