@@ -175,6 +175,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
     "util.time_format": {"datetime"},
     "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
+    "net.dns": {"threading"},
     "config": {"pathlib", "os"},
     "util.atomic_write": {"builtins.open", "os", "shutil", "stat", "tempfile"},
     "util.user_files": {"builtins.open", "os"},

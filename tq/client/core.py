@@ -215,6 +215,7 @@ class ClientCore:
         self._unanswered_connections = 0  # Consecutive connections that were lost without any reply.
         self._last_failure = "no connection has been tried yet"
         self._last_failure_has_advice = False
+        self._is_dns_pending = False  # Whether `_last_failure` is a DNS lookup that may still succeed.
         self._wrong_broker: str | None = None  # Why a broker was last rejected since a connection was ready.
         self._has_peer_responded = False  # Whether `_last_failure` is a response from a broker.
         self._subscriptions: dict[int, Subscription] = {}  # By their request ID on this connection.
@@ -483,10 +484,15 @@ class ClientCore:
         features = [NODES, MOVES] if can_find_leader and self._has_multiple_brokers else [NODES]
         self._send(build_hello(self._name, auth, features))
 
-    def on_connect_failed(self, reason: str, *, has_advice: bool = False) -> None:
-        """Handle a failure to open the socket. ``has_advice`` means that ``reason`` tells the user what to check."""
+    def on_connect_failed(self, reason: str, *, has_advice: bool = False, is_dns_pending: bool = False) -> None:
+        """Handle a failure to open the socket.
+
+        Args:
+            has_advice: ``reason`` tells the user what to check.
+            is_dns_pending: The host name is still being resolved, so the broker may be reachable.
+        """
         if self.state is not State.CLOSED:
-            self._fail_connection(f"{self.address}: {reason}", has_advice=has_advice)
+            self._fail_connection(f"{self.address}: {reason}", has_advice=has_advice, is_dns_pending=is_dns_pending)
 
     def on_rejected(self, error: TqError) -> None:
         """Handle an error from connection setup or from the HELLO handshake, and move on to another broker address.
@@ -850,10 +856,10 @@ class ClientCore:
         # The reconnection backoff, the handshake (GREETING) and draining a connection (LEAVING) end at a deadline.
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._state_deadline_ms)
-            # While no broker is reachable, queued calls can fail early, unless the client is about to switch to a
-            # replacement cluster. Calls without a deadline have no waiting caller, so they never fail this way.
-            timeout_ms = self._unreachable_timeout_ms
-            if self.state is State.BACKOFF and timeout_ms is not None and not self._addresses.has_replacement:
+            # While no broker is reachable, queued calls can fail early. Calls without a deadline have no waiting
+            # caller, so they never fail this way.
+            timeout_ms = self._fail_early_after_ms
+            if self.state is State.BACKOFF and timeout_ms is not None:
                 times += [call.started_ms + timeout_ms for call in self._queue if call.deadline_ms is not None]
         elif self.state is State.MOVING:
             times.append(self._state_deadline_ms if self._recall_claims_ms is None else self._recall_claims_ms)
@@ -864,14 +870,16 @@ class ClientCore:
 
     # ---- Connection failures -------------------------------------------------------------------------
 
-    def _fail_connection(self, reason: str, *, has_responded: bool = False, has_advice: bool = False) -> None:
+    def _fail_connection(
+        self, reason: str, *, has_responded: bool = False, has_advice: bool = False, is_dns_pending: bool = False
+    ) -> None:
         """Handle a connection attempt that failed before the handshake finished, and prepare to try the next address.
 
         The client tries the configured addresses in rounds. After the first full round, it backs off between attempts.
         ``has_responded`` is true if ``reason`` is an error message from a broker.
         """
         self._last_failure, self._last_failure_has_advice = reason, has_advice
-        self._has_peer_responded = has_responded
+        self._has_peer_responded, self._is_dns_pending = has_responded, is_dns_pending
         self._move_target = None
         self._drop_connection()
         self._requeue_in_flight()
@@ -901,20 +909,25 @@ class ClientCore:
         else:
             self.state = State.IDLE
 
-    def _fail_unreachable_calls(self, now_ms: int) -> None:
-        """Fail the queued calls that have waited for ``_unreachable_timeout_ms`` while no broker was reachable.
+    @property
+    def _fail_early_after_ms(self) -> int | None:
+        """How long calls wait while no broker is reachable, or None if they wait until their deadlines.
 
-        A different cluster, such as one restored from a backup, may have responded at one of the addresses
-        (``has_replacement``). The client may be about to switch to that cluster, so no call fails in the meantime.
+        No call fails early while a DNS lookup may still succeed, or while the client may be about to switch to another
+        cluster that has responded, such as one restored from a backup (``has_replacement``).
+        """
+        return None if self._is_dns_pending or self._addresses.has_replacement else self._unreachable_timeout_ms
+
+    def _fail_unreachable_calls(self, now_ms: int) -> None:
+        """Fail the queued calls that have waited for ``_fail_early_after_ms``.
 
         Calls without a deadline, such as resubscriptions, have no waiting caller and never fail this way.
         """
-        if self._unreachable_timeout_ms is None or self._addresses.has_replacement:
+        timeout_ms = self._fail_early_after_ms
+        if timeout_ms is None:
             return
         expired = [
-            call
-            for call in self._queue
-            if call.deadline_ms is not None and now_ms - call.started_ms >= self._unreachable_timeout_ms
+            call for call in self._queue if call.deadline_ms is not None and now_ms - call.started_ms >= timeout_ms
         ]
         for call in expired:
             self._queue.remove(call)

@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from tq.errors import TqError
+from tq.net.dns import CachingResolver
 from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, Address, AddressRotation, backoff_ms, parse_one
@@ -36,7 +37,6 @@ from tq.worker.core import (
 )
 from tq.worker.logger import get_log
 from tq.worker.session.connection import Connection, connect
-from tq.worker.session.dns import CachingResolver
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT

@@ -9,9 +9,9 @@ from tq.model.divergence import Cause, Divergence
 from tq.model.enums import PAUSE
 from tq.model.positions import GRANT_FENCE
 from tq.model.step_record import START_ROW
+from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.worker.session.dns import CachingResolver
 from tq.worker.session.heartbeats import BlockingConnection
 
 SESSION = b"s" * 16

@@ -413,6 +413,19 @@ def test_rate_limited_call_waits_if_its_deadline_allows() -> None:
     assert patient.reply is not None
 
 
+def test_slow_dns_lookup_does_not_make_a_broker_unreachable() -> None:
+    rig = CoreRig(reach_ms=3_000)
+    call = submit(rig)
+    assert isinstance(rig.step(), Connect)
+    rig.clock.advance_ms(5_000)
+    rig.core.on_connect_failed("the DNS lookup timed out", is_dns_pending=True)
+    while not isinstance(rig.step(), Connect):
+        rig.clock.advance_ms(rig.wait_ms() or 0)
+    assert not call.done
+    rig.core.on_connect_failed("refused")
+    assert isinstance(call.error, BrokerUnavailable)
+
+
 def test_unreachable_discovered_address_is_skipped_after_a_second() -> None:
     rig = CoreRig()
     call = submit(rig)

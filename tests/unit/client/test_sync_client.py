@@ -254,6 +254,27 @@ def test_next_address_is_tried() -> None:
         assert client.submit("echo").outcome == "created"
 
 
+def test_next_address_is_tried_while_a_dns_lookup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    real_getaddrinfo, test_ended = socket.getaddrinfo, threading.Event()
+
+    def getaddrinfo(host: str, port: int, **options: Any) -> Any:
+        if options.get("flags"):  # This only parses an IP address.
+            return real_getaddrinfo(host, port, **options)
+        if host == "dead.test":
+            test_ended.wait()
+            raise socket.gaierror(socket.EAI_AGAIN, "no response")
+        return real_getaddrinfo("127.0.0.1", port, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    try:
+        with FakeBroker(reply_created) as broker:
+            port = broker.address.rpartition(":")[2]
+            with Client([f"dead.test:{port}", f"alive.test:{port}"]) as client:
+                assert client.submit("echo").outcome == "created"
+    finally:
+        test_ended.set()
+
+
 def test_large_frames_in_both_directions() -> None:
     def answer(request: Any) -> Any:
         return (

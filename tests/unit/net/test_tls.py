@@ -20,6 +20,7 @@ from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq import AsyncClient, Client
 from tq.auth import api_keys
 from tq.errors import ConfigError, TqError
+from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.net.tls import ClientTls
 from tq.protocol import messages as m
@@ -27,7 +28,6 @@ from tq.protocol.addresses import parse_one
 from tq.protocol.peer import ConnectionLost
 from tq.sim.random import SeededRandom
 from tq.worker.session.connection import connect
-from tq.worker.session.dns import CachingResolver
 from tq.worker.session.heartbeats import BlockingConnection
 
 KEY = api_keys.new(SeededRandom(1)).text

@@ -48,7 +48,8 @@ from tq.client.io.fast_path import FAST_PATH_IDLE_MS, READ_EVENTS, FastPath
 from tq.client.io.runner import Runner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import BrokerUnavailable, InvalidState, TqError
-from tq.net.connect import HandshakeFailed, connect_steps, describe_error, resolve, run_blocking
+from tq.net.connect import HandshakeFailed, connect_steps, describe_error, resolve_unix, run_blocking
+from tq.net.dns import CachingResolver, LookupPending
 from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
@@ -83,6 +84,7 @@ class SyncDriver(Runner):
         self._clock = clock
         self._new_core = new_core
         self._stream = SocketStream(core)
+        self._resolver = CachingResolver()
         # (function, argument) pairs that callers have queued for the I/O thread to run.
         self._commands: deque[tuple[Callable[[Any], object], Any]] = deque()
         # If an exception interrupts a caller that is starting the I/O thread, another thread is started to be sure. The
@@ -562,7 +564,8 @@ class SyncDriver(Runner):
     def _connect(self, address: Address, within_ms: int) -> None:
         """Open a connection to a broker, and report a failure or a rejection to the protocol core.
 
-        This blocks the I/O thread, so the callers' commands wait meanwhile. Calling ``close`` aborts the attempt.
+        This blocks the I/O thread, so the callers' commands wait meanwhile. The DNS lookup and the connection attempt
+        each get ``within_ms``. Calling ``close`` aborts the latter.
         """
         self._close_socket()
 
@@ -572,8 +575,11 @@ class SyncDriver(Runner):
             return self._is_closing
 
         try:
-            steps = connect_steps(self._connection_options, address, resolve(address))
+            candidates = resolve_unix(address) or self._resolver.resolve(address, within_ms / 1000)
+            steps = connect_steps(self._connection_options, address, candidates)
             self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, should_abort)))
+        except LookupPending as error:
+            self._core.on_connect_failed(describe_error(error), is_dns_pending=True)
         except OSError as error:
             self._core.on_connect_failed(describe_error(error), has_advice=isinstance(error, HandshakeFailed))
         except TqError as error:

@@ -13,6 +13,7 @@ import trio
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError
 from tq.net.connect import ConnectedSocket, EventLoop, connect_steps, describe_error, run_async
+from tq.net.dns import CachingResolver, resolve_numeric
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address, format_address
@@ -28,7 +29,6 @@ from tq.protocol.peer import (
     receive_messages,
 )
 from tq.worker.process_state import forks
-from tq.worker.session.dns import CachingResolver, resolve_numeric
 
 HANDSHAKE_TIMEOUT_S: Final = HELLO_REPLY_TIMEOUT_MS / 1000
 TRIO: Final = EventLoop(trio.open_nursery, trio.move_on_after, trio.lowlevel.wait_readable, trio.lowlevel.wait_writable)

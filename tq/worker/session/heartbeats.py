@@ -11,7 +11,7 @@ The thread logs this when it runs again.
 - Once a heartbeat has failed as often as there are addresses, the core is notified and stops claiming tasks.
 - The request timeout is derived from the lease, so that a heartbeat can try every dead address and still reach a broker
   in time.
-- An unavailable DNS server does not prevent reaching a running broker. See ``dns.py``.
+- An unavailable DNS server does not prevent reaching a running broker. See ``tq/net/dns.py``.
 - Prefetched tasks that are stuck behind a blocked event loop are released from here. If that fails, their leases
   expire.
 - This thread makes no decisions. Replies are passed to the core, on the loop's thread.
@@ -31,6 +31,7 @@ import attrs
 from tq import limits
 from tq.errors import NotLeader, SessionLost, TqError, from_wire
 from tq.net.connect import connect_steps, describe_error, run_blocking
+from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, Address, AddressRotation, backoff_ms
@@ -48,7 +49,6 @@ from tq.protocol.peer import (
 from tq.system import Clock, Random
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
-from tq.worker.session.dns import CachingResolver
 
 REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # For connecting, and for each reply.
 REQUEST_TIMEOUT_S_MIN: Final = 0.25

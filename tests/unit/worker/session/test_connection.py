@@ -12,13 +12,13 @@ from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, Unsupported, to_wire
 from tq.net.connect import ConnectedSocket
+from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address, parse_one
 from tq.protocol.connection import NEED_DATA, BrokerConnection
 from tq.protocol.peer import ConnectionLost
 from tq.worker.session.connection import Connection, connect
-from tq.worker.session.dns import CachingResolver
 
 
 def pong(request: Any) -> m.Message:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_broker import FakeBroker
+from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import parse_one
 from tq.worker.session.connection import connect
-from tq.worker.session.dns import CachingResolver
 from tq.worker.session.heartbeats import BlockingConnection
 
 

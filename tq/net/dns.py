@@ -1,5 +1,6 @@
-"""Resolves broker host names with a cache, so that a slow or unavailable DNS server does not cost a worker its leases.
+"""Resolves broker host names with a time limit and a cache.
 
+A slow or unavailable DNS server must not cost a worker its leases, or keep a client from trying its other addresses.
 ``getaddrinfo`` has no timeout, so it runs on a thread that nothing has to wait for. The last successful result is used
 if a new one does not arrive quickly.
 """
@@ -19,6 +20,10 @@ from tq.protocol.addresses import Address
 REFRESH_WAIT_S: Final = 0.1  # How long to wait for a new result when a cached one exists.
 
 
+class LookupPending(TimeoutError):
+    """A DNS lookup did not finish in time. It continues, and a later attempt can use its result."""
+
+
 @attrs.define(eq=False)
 class Lookup:
     """One ``getaddrinfo`` call that is in progress or finished."""
@@ -29,9 +34,13 @@ class Lookup:
 
 
 class CachingResolver:
-    """A thread-safe resolver that falls back to the last successful result for each name."""
+    """A thread-safe resolver that falls back to the last successful result for each name.
 
-    def __init__(self, getaddrinfo: Callable[..., Any] = socket.getaddrinfo) -> None:
+    Args:
+        getaddrinfo: Defaults to ``socket.getaddrinfo`` at the time of each lookup, because gevent may replace it later.
+    """
+
+    def __init__(self, getaddrinfo: Callable[..., Any] | None = None) -> None:
         self._getaddrinfo = getaddrinfo
         self._lock = threading.Lock()  # Guards the next two attributes.
         self._cache: dict[Address, list[AddressInfo]] = {}
@@ -64,12 +73,12 @@ class CachingResolver:
             return lookup.addresses
         if cached is not None:
             return cached
-        raise lookup.error or TimeoutError(f"the DNS lookup of {address[0]} timed out after {timeout_s:.3g} s")
+        raise lookup.error or LookupPending(f"the DNS lookup of {address[0]} timed out after {timeout_s:.3g} s")
 
     def _run_lookup(self, address: Address, lookup: Lookup) -> None:
         """Resolve a name on this background thread, cache a successful result, and wake the waiting callers."""
         try:
-            lookup.addresses = self._getaddrinfo(*address, type=socket.SOCK_STREAM)
+            lookup.addresses = (self._getaddrinfo or socket.getaddrinfo)(*address, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # UnicodeError means that the name is malformed.
             lookup.error = error if isinstance(error, OSError) else OSError(f"{address[0]!r} is not a valid host name")
         with self._lock:
