@@ -133,7 +133,8 @@ def test_client_survives_leader_crash(composition: Composition) -> None:
         composition.kill(leader)
         assert client.stdout.read().split()[-1] == str(TASKS - 1)
     assert client.returncode == 0
-    assert composition.leader() != leader
+    # After a container has stopped, Podman's DNS server is sometimes unreachable for about 30 seconds.
+    composition.eventually("another node is the leader", lambda: composition.leader() != leader)
     composition.start(leader)
     composition.eventually("the node has rejoined", lambda: composition.status()["may_lose"] == 1)
 
