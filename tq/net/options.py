@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import warnings
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
@@ -51,8 +52,7 @@ class ConnectionOptions:
         self.addresses = parse(brokers)
         # The pin remembers which cluster these addresses led to first, and logs a warning if another replaces it.
         # Clients that pass the same `pins` and addresses share one pin.
-        pin = ClusterPin(_log_replacement)
-        self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
+        self.pin = get_pin({} if pins is None else pins, self.addresses)
         self.tls: ClientTls | None = None
         self._insecure = insecure
         self._key = api_key if api_key is not None else _key_from_addresses(brokers) or _key_from_environment()
@@ -113,6 +113,11 @@ class ConnectionOptions:
                 f"the API key would be sent in plain text to {format_address(address)}, which is another machine. Use "
                 f"tqs://{format_address(address)} for TLS. On a trusted network, you can set insecure=True (--insecure) instead"
             )
+
+
+def get_pin(pins: Pins, addresses: Iterable[Address]) -> ClusterPin:
+    """Return the pin for a list of broker addresses, and add it to ``pins`` if it is new."""
+    return pins.setdefault(frozenset(addresses), ClusterPin(_log_replacement))
 
 
 def _log_replacement(old: bytes, new: bytes, address: Address) -> None:

@@ -18,7 +18,7 @@ replaces it immediately.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
@@ -97,6 +97,18 @@ class ClusterPin:
         current = tuple(members)
         self.reached_addresses -= set(self.members) - set(current)
         self.members = current
+
+    def to_fields(self) -> list[Any]:
+        """Return what is known about the cluster, for ``restore`` in another process of the same program."""
+        return [
+            self.cluster_id, self.members, sorted(self.reached_addresses), self.has_several_voters, self.is_confirmed,
+        ]  # fmt: skip
+
+    def restore(self, fields: list[Any]) -> None:
+        """Replace what is known about the cluster with the result of another pin's ``to_fields``."""
+        self.cluster_id, members, reached_addresses, self.has_several_voters, self.is_confirmed = fields
+        self.members = tuple((host, port) for host, port in members)
+        self.reached_addresses = frozenset((host, port) for host, port in reached_addresses)
 
     def could_be_replaced_by(self, hello: HelloReply, address: Address) -> bool:
         """Return whether the broker belongs to a different cluster that may have replaced the one that this program

@@ -512,7 +512,7 @@ class Worker:
             # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
             processes = self._processes = ProcessExecutor(
-                driver.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
+                driver.on_finished, nursery, self._module, self._recycling, random, self._fork_server, self._access
             )
             executors: dict[str, Executor] = {
                 "thread": threads, "process": processes, "async": TrioExecutor(on_finished, nursery),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import threading
@@ -15,8 +16,8 @@ import attrs
 import pytest
 
 from cluster.tcp_proxy import TcpProxy
-from tests.integration.cluster.processes import Broker, Sandbox, Wire, eventually, start_all, tq
-from tq import Client
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
+from tq import Client, Retry
 from tq.client.specs import TaskSpec
 from tq.errors import TqError
 from tq.protocol import messages as m
@@ -175,6 +176,22 @@ def test_client_with_one_follower_address_survives_a_failover(cluster: Cluster, 
         items += [client.submit("echo", queue=queue, request_timeout=10) for _ in range(5)]
         assert [item.outcome for item in items] == ["created"] * 6
         assert len(client.list(queue=queue, linearizable=True).tasks) == 6
+
+
+@pytest.mark.parametrize("type", ["submit-in-thread", "submit-in-process"])
+def test_handlers_use_the_nodes_that_their_worker_discovered(
+    sandbox: Sandbox, cluster: Cluster, queue: str, type: str
+) -> None:
+    configured, other = cluster.followers()
+    sandbox.worker(configured, "tests.integration.cluster.submitting_app", "--queues", queue, path=[ROOT]).start()
+    with Client(other.address) as client:
+        assert client.wait(client.submit("leaf", b"{}", queue=queue).id, 60).state == "completed"
+        configured.kill()
+
+        info = client.wait(client.submit(type, b"{}", queue=queue, retry=Retry(max_attempts=1)).id, 60)
+
+        assert (info.state, info.error) == ("completed", None)
+        assert client.wait(json.loads(info.result), 60).state == "completed"
 
 
 def test_node_that_was_down_catches_up(cluster: Cluster, queue: str) -> None:

@@ -29,6 +29,7 @@ from typing import Any
 from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.model.value_record import ValueWrite
+from tq.net.options import Pins, get_pin
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, build_error, replace_surrogates
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
@@ -108,7 +109,7 @@ def main(
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
         # None means that there was no error.
         pipe.send([pipe_protocol.READY, None])
-        ChildRunner(pipe, handlers).run()
+        ChildRunner(pipe, handlers, getattr(loaded.app, "pins", {})).run()
 
 
 def die_with_parent(parent_pid: int) -> None:
@@ -175,9 +176,10 @@ class WorkerPipe:
 class ChildRunner:
     """Runs the attempts that the worker sends to this child process, and relays their requests to the worker."""
 
-    def __init__(self, pipe: WorkerPipe, handlers: Handlers) -> None:
+    def __init__(self, pipe: WorkerPipe, handlers: Handlers, pins: Pins) -> None:
         self._pipe = pipe
         self._handlers = handlers
+        self._pins = pins  # Shared with the app's clients.
         self._inbox: SimpleQueue[tuple[Handler, bytes, Context] | None] = SimpleQueue()
         self._main_thread_id = threading.get_ident()
         self._lock = new_lock()  # Guards the next three attributes.
@@ -415,6 +417,9 @@ class ChildRunner:
                     self._on_steps_stored(*frame[1:])
                 elif kind == pipe_protocol.LIMITS:
                     self._on_limits_reply(*frame[1:])
+                elif kind == pipe_protocol.CLUSTER:
+                    _kind, addresses, pin_fields = frame
+                    get_pin(self._pins, map(tuple, addresses)).restore(pin_fields)
                 else:
                     self._on_run_frame(frame)
 

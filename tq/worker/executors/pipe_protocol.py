@@ -5,6 +5,8 @@ From the worker to the child:
   key, max attempts, step history, limits, supports steps, supports values]`` starts an attempt. The deadline,
   checkpoint, inputs, order key, step history and limits may be null.
 - ``[ITEM, ...]`` has the fields of RUN for one item of a batch. The RUN frame that follows starts those items.
+- ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
+  clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
@@ -49,6 +51,7 @@ RUNNING_STEPS: Final = 9
 LIMITS: Final = 10
 ITEM: Final = 11
 VALUE: Final = 12
+CLUSTER: Final = 13
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

@@ -41,6 +41,7 @@ from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
 from tq.model.enums import UNSTARTED
 from tq.model.value_record import ValueWrite
 from tq.model.views import AttemptError
+from tq.net.options import ConnectionOptions
 from tq.observability import log_setup
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
@@ -151,6 +152,7 @@ class ChildProcess:
     is_killed: bool = False
     is_retired: bool = False  # it is closing its resources and flushing telemetry
     condition: ChildCondition = ChildCondition.HEALTHY
+    cluster_frame: bytes = b""  # The latest CLUSTER frame that it was sent.
     is_pipe_closed: bool = False  # The process may still be running.
     send_queue: list[bytes] | None = None  # Frames queued behind a large one, or None if none is being sent.
 
@@ -177,7 +179,8 @@ class PipeClosed(Exception):
 class ProcessExecutor:
     """Runs handlers in a pool of child processes, each of which imports the app named by ``target``.
 
-    The trio tasks that supervise the children live in ``nursery``.
+    The trio tasks that supervise the children live in ``nursery``. ``access`` has the worker's broker addresses, and
+    what the worker has learned about its cluster.
     """
 
     def __init__(
@@ -188,8 +191,10 @@ class ProcessExecutor:
         recycling: RecyclingLimits,
         random: Random,
         fork_server: ForkServer | None = None,
+        access: ConnectionOptions | None = None,
     ) -> None:
         self._fork_server = fork_server
+        self._access = access
         # Called with each finished attempt and its outcome.
         self._done = done
         self._nursery = nursery
@@ -316,12 +321,20 @@ class ProcessExecutor:
 
     # ---- one attempt ----------------------------------------------------------------------------------
 
+    def _take_cluster_frame(self, child: ChildProcess) -> bytes:
+        """Return the frame that describes the worker's cluster, or no bytes if the child is up to date."""
+        if self._access is None:
+            return b""
+        frame = pipe_protocol.pack([pipe_protocol.CLUSTER, self._access.addresses, self._access.pin.to_fields()])
+        previous, child.cluster_frame = child.cluster_frame, frame
+        return b"" if frame == previous else frame
+
     async def _run(self, attempt: RunningAttempt, child: ChildProcess) -> None:
         """Run an attempt in the child and report its outcome. Then keep the child as idle, or retire it."""
         try:
             if not child.is_ready and not await self._wait_for_import(attempt, child):
                 return
-            await _send_all(child.connection, _pack_run_frame(attempt))
+            await _send_all(child.connection, self._take_cluster_frame(child) + _pack_run_frame(attempt))
             outcome = await self._relay_until_outcome(attempt, child)
         except PipeClosed:
             child.is_pipe_closed = True
