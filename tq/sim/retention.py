@@ -15,7 +15,7 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.random import SeededRandom
-from tq.statemachine.commands import RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.views import queries
 from tq.store import keys
@@ -68,8 +68,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
         size = keys.unpack_u64(txn.get(Table.COUNTS, keys.COUNT_FINISHED_BYTES))
         due_ms = queries.next_due_ms(txn, Timer.RETENTION, machine.settings)
         return (
-            machine.format >= RETENTION_FORMAT
-            and machine.settings.tombstone_keep_ms == WINDOW_MS
+            machine.settings.tombstone_keep_ms == WINDOW_MS
             and size <= machine.settings.finished_keep_bytes == retention.finished_keep_bytes
             and (due_ms is None or due_ms > machine.time_ms + WINDOW_MS)
             and not txn.count(Table.TOMBSTONES)
@@ -94,5 +93,9 @@ def _check(node: str, txn: ReadTxn, expected: dict[bytes, tuple[str, list[str]]]
     may_forget = queries.log_time_ms(txn) >= until_ms
     for id, known in expected.items():
         actual = _read(txn, id)
+        tombstone = tombstones.find(txn, id)
+        # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
+        if tombstone is not None and tombstone.queues is None:
+            known = known[0], []
         if actual != known and not (actual is None and may_forget):
             raise InvariantViolation(f"{node} has {actual} for task {id.hex()} during retention, but it was {known}")
