@@ -913,8 +913,8 @@ class ClientCore:
     def _fail_early_after_ms(self) -> int | None:
         """How long calls wait while no broker is reachable, or None if they wait until their deadlines.
 
-        No call fails early while a DNS lookup may still succeed, or while the client may be about to switch to another
-        cluster that has responded, such as one restored from a backup (``has_replacement``).
+        No call fails early if the latest attempt ended in a DNS lookup that may still succeed. Nor does one while the
+        client may be about to switch to another cluster, such as one restored from a backup (``has_replacement``).
         """
         return None if self._is_dns_pending or self._addresses.has_replacement else self._unreachable_timeout_ms
 

@@ -99,12 +99,12 @@ class ClusterPin:
         self.members = current
 
     def to_fields(self) -> list[Any]:
-        """Return what is known about the cluster, for ``restore`` in another process of the same program."""
+        """Return what is known about the cluster, for ``load_fields`` in another process of the same program."""
         return [
             self.cluster_id, self.members, sorted(self.reached_addresses), self.has_several_voters, self.is_confirmed,
         ]  # fmt: skip
 
-    def restore(self, fields: list[Any]) -> None:
+    def load_fields(self, fields: list[Any]) -> None:
         """Replace what is known about the cluster with the result of another pin's ``to_fields``."""
         self.cluster_id, members, reached_addresses, self.has_several_voters, self.is_confirmed = fields
         self.members = tuple((host, port) for host, port in members)

@@ -15,7 +15,7 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.random import SeededRandom
-from tq.statemachine.commands import Timer
+from tq.statemachine.commands import RETENTION_FORMAT, Timer
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.views import queries
 from tq.store import keys
@@ -39,7 +39,10 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
     Return how many of ``ids`` were purged. Raises ``InvariantViolation`` if a node forgets one of them, or its state or
     queue, within the deduplication window.
     """
-    txn = cluster.broker(cluster.elect()).txn
+    broker = cluster.broker(cluster.elect())
+    txn = broker.txn
+    # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
+    may_lack_queues = broker.replica.machine.format < RETENTION_FORMAT
     expected = {id: known for id in ids if (known := _read(txn, id)) is not None}
     remembered_until_ms = queries.log_time_ms(txn) + WINDOW_MS
     retention = RETENTIONS[random.below(len(RETENTIONS))]
@@ -58,7 +61,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
         for host in cluster.live():
             # A restarted node may not have applied the whole log yet, and so may not know the newest tasks.
             if host.broker is not None and host.broker.replica.machine.settings.tombstone_keep_ms == WINDOW_MS:
-                _check(host.name, host.broker.txn, expected, remembered_until_ms)
+                _check(host.name, host.broker.txn, expected, remembered_until_ms, may_lack_queues=may_lack_queues)
 
     def is_done() -> bool:
         leader = cluster.leader()
@@ -89,13 +92,13 @@ def _read(txn: ReadTxn, id: bytes) -> tuple[str, list[str]] | None:
     return None if tombstone is None else (tombstone.state.name.lower(), list(tombstones.queues_of(txn, id) or ()))
 
 
-def _check(node: str, txn: ReadTxn, expected: dict[bytes, tuple[str, list[str]]], until_ms: int) -> None:
+def _check(
+    node: str, txn: ReadTxn, expected: dict[bytes, tuple[str, list[str]]], until_ms: int, *, may_lack_queues: bool
+) -> None:
     may_forget = queries.log_time_ms(txn) >= until_ms
     for id, known in expected.items():
         actual = _read(txn, id)
-        tombstone = tombstones.find(txn, id)
-        # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
-        if tombstone is not None and tombstone.queues is None:
+        if may_lack_queues and (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is None:
             known = known[0], []
         if actual != known and not (actual is None and may_forget):
             raise InvariantViolation(f"{node} has {actual} for task {id.hex()} during retention, but it was {known}")

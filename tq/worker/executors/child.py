@@ -419,7 +419,7 @@ class ChildRunner:
                     self._on_limits_reply(*frame[1:])
                 elif kind == pipe_protocol.CLUSTER:
                     _kind, addresses, pin_fields = frame
-                    get_pin(self._pins, map(tuple, addresses)).restore(pin_fields)
+                    get_pin(self._pins, map(tuple, addresses)).load_fields(pin_fields)
                 else:
                     self._on_run_frame(frame)
 
