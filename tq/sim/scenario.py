@@ -23,7 +23,7 @@ from tq.sim.checkers.limits import KeyLimitChecker, find_leftover_limits
 from tq.sim.checkers.named_limits import NamedLimitChecker
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
-from tq.sim.checkers.replay import LogChecker, check_replay
+from tq.sim.checkers.replay import LogChecker, check_replay, find_upgrade
 from tq.sim.checkers.schedules import ScheduleChecker
 from tq.sim.checkers.steps import find_orphaned_history
 from tq.sim.checkers.values import ValueChecker
@@ -88,7 +88,6 @@ class Scenario:
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
         self.purged_count = 0
         self.accounts: list[FinalAccount] = []
-        self._final_format = 0
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
         self.named_limits = NamedLimitChecker(LIMITS)
@@ -215,7 +214,6 @@ class Scenario:
         self._read_final_states()
         broker = cluster.broker(cluster.elect())
         self.accounts = read_accounts(broker.txn, self.workload.accounts)
-        self._final_format = broker.replica.machine.format
 
     def _finish_membership_changes(self, changer: MembershipChanger) -> None:
         """Run until the cluster has the members that ``changer`` is aiming for. Raises InvariantViolation on a
@@ -307,7 +305,7 @@ class Scenario:
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_accounts(
-                self.workload.accounts, self.accounts, forwards_to_holder=self._final_format >= RETENTION_FORMAT
+                self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, RETENTION_FORMAT)
             ),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests, checkers),

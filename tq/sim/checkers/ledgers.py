@@ -53,11 +53,15 @@ class SentSignal(Request):
 
 @attrs.define
 class Intervention(Request):
-    """A manual retry or a resolution. ``entry`` is what it adds to the ledger, if anything."""
+    """A manual retry or a resolution. ``entry`` is what it adds to the ledger, if anything.
+
+    A resolution is *deferred* if it arrives while the task is running. It then applies when the task next pauses.
+    """
 
     id: bytes
     is_retry: bool
     entry: str | None = None
+    is_deferred: bool = False
 
 
 @attrs.define
@@ -99,15 +103,17 @@ class AccountHistory:
 
 
 def check_accounts(
-    history: AccountHistory, accounts: list[FinalAccount], *, forwards_to_holder: bool = True
+    history: AccountHistory, accounts: list[FinalAccount], *, upgrade_index: int = 0
 ) -> Iterator[Violation]:
     """Yield all violations.
 
-    ``forwards_to_holder`` is false for older log formats, which leave a signal unread if another task has the key.
+    ``upgrade_index`` is the log index from which the cluster used RETENTION_FORMAT. Older formats leave a signal unread
+    if another task has the key.
     """
     # A retry ignores unique keys, so two tasks may then hold one key and receive its signals independently.
     shared_keys = {history.keys[one.id] for one in history.interventions if one.is_retry}
-    yield from _check_delivery(history, accounts, set() if forwards_to_holder else shared_keys)
+    exempt = [one for one in accounts if one.key in shared_keys and _claim_index(one.fence) < upgrade_index]
+    yield from _check_delivery(history, accounts, {entry for account in exempt for entry in account.unread})
     yield from _check_order(history, accounts, shared_keys)
     yield from _check_pauses(history)
     yield from _check_resolutions(history, accounts)
@@ -118,7 +124,7 @@ def check_accounts(
 
 
 def _check_delivery(
-    history: AccountHistory, accounts: list[FinalAccount], exempt_keys: set[str]
+    history: AccountHistory, accounts: list[FinalAccount], may_stay_unread: set[str]
 ) -> Iterator[Violation]:
     received = Counter(entry for account in accounts for entry in account.ledger)
     unread = Counter(entry for account in accounts for entry in account.unread)
@@ -126,7 +132,7 @@ def _check_delivery(
         count = received[signal.entry] + unread[signal.entry]
         if not _is_possible(count, [signal]):
             yield Violation("signal", signal.key, f"{signal.entry} was {signal.verdict}, but exists {count} times")
-        elif unread[signal.entry] and signal.is_with_start and signal.key not in exempt_keys:
+        elif unread[signal.entry] and signal.is_with_start and signal.entry not in may_stay_unread:
             yield Violation("signal", signal.key, f"{signal.entry} is unread, but no task was started for it")
 
 
@@ -147,13 +153,30 @@ def _check_pauses(history: AccountHistory) -> Iterator[Violation]:
         if not paused.has_paused or after.id != paused.id or paused.log_ms is None or after.log_ms is None:
             continue
         may_have_been_resumed = any(
-            one.start < after.granted and (one.index is None or one.index >= paused.fence // FENCE_ORDINALS)
+            one.start < after.granted and _can_end_pause(one, paused, history.attempts)
             for one in history.interventions
             if one.id == paused.id and one.verdict != "rejected"
         )
         if not may_have_been_resumed and after.log_ms < paused.log_ms + AUTOMATIC_TRY_MS_MIN:
             message = f"the task paused with fence {paused.fence}, but ran again with fence {after.fence}"
             yield Violation("diverged", paused.id.hex(), message)
+
+
+def _can_end_pause(intervention: Intervention, paused: Attempt, attempts: list[Attempt]) -> bool:
+    """Return whether an intervention was recent enough to resume the task after the attempt ``paused``."""
+    if intervention.index is None or intervention.index >= _claim_index(paused.fence):
+        return True
+    # A deferred resolution outlasts the attempts that were released or lost, but not one that paused.
+    return intervention.is_deferred and not any(
+        one.has_paused and one.fence < paused.fence and _claim_index(one.fence) > intervention.index
+        for one in attempts
+        if one.id == paused.id
+    )
+
+
+def _claim_index(fence: int) -> int:
+    """Return the index of the log entry that issued a fencing token."""
+    return fence // FENCE_ORDINALS
 
 
 def _check_resolutions(history: AccountHistory, accounts: list[FinalAccount]) -> Iterator[Violation]:

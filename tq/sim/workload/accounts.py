@@ -137,7 +137,7 @@ class AccountOperator(_Requester):
             if error is not None:
                 record.verdict = "rejected"
             elif state == State.RUNNING:  # The resolution is deferred, and applies only if the task diverges again.
-                record.verdict = "unknown"
+                record.verdict, record.is_deferred = "unknown", True
 
         self.history.interventions.append(record)
         self.send(record, on_success, kind, self.random.bytes(16), *fields)

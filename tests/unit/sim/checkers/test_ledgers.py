@@ -63,7 +63,7 @@ def test_retry_lets_two_tasks_share_a_key() -> None:
     assert rules(history, [B], [A]) == []
     assert rules(history, [B, A]) == ["reordered"]
     assert rules(history, [A], unread=[B]) == ["signal"]
-    assert rules(history, [A], unread=[B], forwards_to_holder=False) == []
+    assert rules(history, [A], unread=[B], upgrade_index=1) == []
 
 
 @pytest.mark.parametrize(
@@ -74,12 +74,19 @@ def test_retry_lets_two_tasks_share_a_key() -> None:
         (1, Intervention(6, ID, False, index=10, verdict="applied"), []),
         (1, Intervention(6, ID, False, index=11, verdict="rejected"), ["diverged"]),
         (1, Intervention(4, ID, False, index=9, verdict="applied"), ["diverged"]),
+        (1, Intervention(4, ID, False, is_deferred=True, index=9), []),
         (1, Intervention(8, ID, False, index=21, verdict="applied"), ["diverged"]),
     ],
 )
 def test_paused_task_runs_only_after_a_resolution_or_its_delay(next_ms, resolution, expected) -> None:
     attempts = [Attempt(ID, 10 * FENCE_ORDINALS, 5, 0, has_paused=True), Attempt(ID, 20 * FENCE_ORDINALS, 7, next_ms)]
     assert rules(history_of(attempts=attempts, interventions=[resolution] if resolution else []), [A, B]) == expected
+
+
+def test_deferred_resolution_ends_only_the_next_pause() -> None:
+    attempts = [Attempt(ID, index * FENCE_ORDINALS, index, 0, has_paused=True) for index in (10, 20, 30)]
+    history = history_of(attempts=attempts, interventions=[Intervention(4, ID, False, is_deferred=True, index=9)])
+    assert rules(history, [A, B]) == ["diverged"]
 
 
 @pytest.mark.parametrize(("verdict", "allowed"), [("applied", [1]), ("unknown", [0, 1]), ("rejected", [0])])
