@@ -22,6 +22,7 @@ from tq.observability import log_setup
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
+from tq.worker.connection_overrides import ConnectionOverrides
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
@@ -74,6 +75,11 @@ class WorkerOptions:
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     metrics_address: str | None = None
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT
+
+    @property
+    def overrides(self) -> ConnectionOverrides:
+        """The connection options that the user specified."""
+        return ConnectionOverrides(self.brokers if self.has_explicit_brokers else None, self.access)
 
 
 def main(options: WorkerOptions) -> int:
@@ -188,6 +194,7 @@ def run_once(
         loaded,
         options.module,
         resolve_connection_options(options, loaded),
+        overrides=options.overrides,
         recycling=RecyclingLimits(options.tasks_max, options.memory_bytes_max),
         reload_since_ms=reload_since_ms,
         exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, directory)),
@@ -230,12 +237,11 @@ def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> Con
     app = loaded.app
     if app is None:
         return ConnectionOptions(options.brokers, **options.access)
-    if options.has_explicit_brokers or not app.brokers:
-        app.brokers = options.brokers
-    app_options: dict[str, Any] = getattr(app, "access", {})
-    app_options.update(options.access)
+    options.overrides.apply(app)
+    app.brokers = app.brokers or options.brokers
+    access = getattr(app, "access", options.access)
     # ``pins`` records which cluster the app reached first. Sharing it keeps the worker on that same cluster.
-    return ConnectionOptions(app.brokers, **app_options, pins=getattr(app, "pins", None))
+    return ConnectionOptions(app.brokers, **access, pins=getattr(app, "pins", None))
 
 
 def _freeze_garbage() -> None:

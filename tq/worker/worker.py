@@ -34,6 +34,7 @@ from tq.worker.attempts.completions import CompletionQueue
 from tq.worker.attempts.failure import Failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.prefetch import HOLD_MS_MAX
+from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.driver import WorkerDriver
@@ -90,6 +91,7 @@ class Worker:
         module: str,
         access: ConnectionOptions,
         *,
+        overrides: ConnectionOverrides = NO_OVERRIDES,
         recycling: RecyclingLimits = NO_RECYCLING,
         reload_since_ms: int | None = None,
         exit_timer: Callable[[float], ExitTimer] = ExitTimer,
@@ -99,6 +101,7 @@ class Worker:
 
         Args:
             module: The module that child processes import.
+            overrides: The connection options that child processes apply to the app.
             reload_since_ms: The Unix time at which the code started loading, if the worker should restart when it
                 changes.
             metrics: The server that exports metrics, if any. The worker starts it.
@@ -115,6 +118,7 @@ class Worker:
         self._module = module
         # The brokers' addresses and the options for connecting to them.
         self._access = access
+        self._overrides = overrides
         self._recycling = recycling
         self._metrics = metrics
         self._reload_since_ms = reload_since_ms
@@ -512,7 +516,14 @@ class Worker:
             # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
             processes = self._processes = ProcessExecutor(
-                driver.on_finished, nursery, self._module, self._recycling, random, self._fork_server, self._access
+                driver.on_finished,
+                nursery,
+                self._module,
+                self._recycling,
+                random,
+                self._fork_server,
+                self._access,
+                self._overrides,
             )
             executors: dict[str, Executor] = {
                 "thread": threads, "process": processes, "async": TrioExecutor(on_finished, nursery),

@@ -201,6 +201,26 @@ def test_worker_uses_the_brokers_of_its_app(sandbox: Sandbox, shared_broker: Bro
     assert worker.stop() == 0
 
 
+@pytest.mark.parametrize("executor", ["thread", "process"])
+def test_handlers_submit_to_the_brokers_on_the_command_line(
+    sandbox: Sandbox, shared_broker: Broker, queue: str, executor: str
+) -> None:
+    other = sandbox.broker()
+    other.start()
+    other.wait_ready()
+    (sandbox.folder / "shop.py").write_text(
+        f"from tq import App\napp = App({other.address!r})\n"
+        f"@app.task(name='order', executor={executor!r})\n"
+        f"def order() -> None:\n    app.client.submit('ship', queue={queue!r})\n"
+    )
+    argv = [*TQ_COMMAND, "worker", "shop", "--queues", queue, "--brokers", shared_broker.address]
+    sandbox.process("shop", argv, path=[ROOT]).start()
+
+    with Client(shared_broker.address) as client:
+        assert client.wait(client.submit("order", b"{}", queue=queue).id, WAIT_S).state == "completed"
+        assert sorted(task.type for task in client.list(queue=queue).tasks) == ["order", "ship"]
+
+
 def test_handle_reports_timeout_cancellation_and_expiry() -> None:
     unserved = app_tasks.total.options(queue="nobody")
     handle = unserved.submit([])

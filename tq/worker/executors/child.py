@@ -36,6 +36,7 @@ from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock
 from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
+from tq.worker import connection_overrides
 from tq.worker.attempts.attempt import list_running_steps
 from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import AttemptCharges
@@ -95,6 +96,7 @@ def main(
                     mirror_to(shared_log_buffer.RingWriter(shared_memory_path).write)
                 stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
+            connection_overrides.apply_inherited(loaded.app)
             probe_capabilities(warn_missing_capability)
             stack.enter_context(fifo_scheduling())  # A durable task may call `trio.run`.
             # Resources are the objects that are injected into handlers. Create those that belong in a child process.

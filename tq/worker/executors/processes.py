@@ -49,6 +49,7 @@ from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReaso
 from tq.worker.attempts.inputs import Page
 from tq.worker.attempts.limit_requests import LimitResponse
 from tq.worker.attempts.outcomes import ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
+from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
 from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
@@ -180,7 +181,7 @@ class ProcessExecutor:
     """Runs handlers in a pool of child processes, each of which imports the app named by ``target``.
 
     The trio tasks that supervise the children live in ``nursery``. ``access`` has the worker's broker addresses, and
-    what the worker has learned about its cluster.
+    what the worker has learned about its cluster. Spawned children apply ``overrides`` to the app.
     """
 
     def __init__(
@@ -192,9 +193,11 @@ class ProcessExecutor:
         random: Random,
         fork_server: ForkServer | None = None,
         access: ConnectionOptions | None = None,
+        overrides: ConnectionOverrides = NO_OVERRIDES,
     ) -> None:
         self._fork_server = fork_server
         self._access = access
+        self._override_variables = overrides.to_environ()
         # Called with each finished attempt and its outcome.
         self._done = done
         self._nursery = nursery
@@ -585,7 +588,7 @@ class ProcessExecutor:
             stdin=subprocess.DEVNULL,
             pass_fds=[pipe_fd],
             cwd=initial.directory if initial.directory is not None and os.path.isdir(initial.directory) else None,
-            env=initial.environ,
+            env={**initial.environ, **self._override_variables},
             umask=initial.umask,
         )
 
