@@ -47,6 +47,7 @@ class FormatGate:
     Args:
         voters: Returns the IDs of the voters, and of the members that will soon vote.
         applied_format: Returns the highest format of any applied entry.
+        is_bootstrapping: Whether this node is about to take part in the cluster's first election.
     """
 
     def __init__(
@@ -56,7 +57,11 @@ class FormatGate:
         applied_format: Callable[[], int],
         request_status: RequestStatus,
         clock: Clock,
+        *,
+        is_bootstrapping: bool = False,
     ) -> None:
+        self.is_new_cluster = is_bootstrapping
+        """Whether this process helped to create the cluster, and no member has reported an older version since."""
         self.allowed_format = LEGACY_FORMAT
         """The highest format that can be written without checking the other nodes. It never decreases."""
         self._voters = voters
@@ -93,6 +98,7 @@ class FormatGate:
             self._upgraded_since_ms.setdefault(peer, self._clock.monotonic_ms())
         else:
             self._upgraded_since_ms.pop(peer, None)
+            self.is_new_cluster = False
 
     def has_been_upgraded_for(self, duration_ms: int) -> bool:
         """Return whether this node has known for ``duration_ms`` that every member can read the newest format.

@@ -59,7 +59,7 @@ class RemoteNodes:
         # The gate allows a newer log format only once all voters support it. ``load`` reads the format that is in use.
         self.format_gate = FormatGate(
             context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status,
-            context.clock,
+            context.clock, is_bootstrapping=node.term == 0 and context.id in node.membership.voters,
         )  # fmt: skip
         self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(MEMBERSHIP_FORMAT))
 

@@ -116,17 +116,19 @@ def next_format_upgrade(
     """Return a command that upgrades the Raft log's format version, or None if no upgrade should happen now.
 
     A newer format prevents a downgrade of tq, so a cluster keeps its format until a feature needs a newer one, or until
-    all nodes have been upgraded for ``downgrade_window_ms``. There are two exceptions, which apply once all voters
+    all nodes have been upgraded for ``downgrade_window_ms``. There are three exceptions, which apply once all voters
     support the format:
 
     - A cluster that has never had a task has nothing to preserve, so it gets the newest format.
+    - So does a cluster that this version created, even if it accepted a task before all nodes reported their versions.
     - A cluster that uses workflows gets WORKFLOW_RULES_FORMAT, in which workflows are retained as a whole.
     """
     if machine.format == FORMAT:
         return None
     # Every submission stores its queue and type names, so a cluster without such names has never had a task.
     is_unused = not any(machine.name_counts.values())
-    if (is_unused or gate.has_been_upgraded_for(downgrade_window_ms)) and gate.format_error(FORMAT) is None:
+    is_due = is_unused or gate.is_new_cluster or gate.has_been_upgraded_for(downgrade_window_ms)
+    if is_due and gate.format_error(FORMAT) is None:
         return FormatUpgrade()
     if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
         # `DependentsStep` only continues any pending workflow work. It is used here because its entry is written in the

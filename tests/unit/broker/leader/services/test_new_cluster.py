@@ -53,5 +53,6 @@ def test_cluster_with_workflows_gets_the_workflow_rules(monkeypatch: pytest.Monk
         client.submit(task(1))
         client.submit(task(2, depends_on=((task_id(1), 0),)))
         assert rig.broker.replica.applier.machine.format == 3
+    rig.restart()
     rig.advance_ms(1_000)
     assert rig.broker.replica.applier.machine.format == WORKFLOW_RULES_FORMAT
