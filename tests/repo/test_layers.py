@@ -181,6 +181,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.user_files": {"builtins.open", "os"},
     "observability.log_setup": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
     "observability.metrics": {"prometheus_client"},
+    "worker.connection_overrides": {"pathlib.Path"},
     "worker.metrics": {"http.HTTPStatus", "pathlib", "prometheus_client", "shutil", "socketserver", "tempfile"},
     "worker.process_state": {"logging", "tempfile"},  # a child process restores their settings
     "observability.log_format": {"logging", "structlog", "sys", "traceback"},
