@@ -72,11 +72,16 @@ def test_command_list_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(map(len, shown.splitlines())) <= 80
 
 
-def test_version_and_no_arguments() -> None:
-    from tq.revision import revision
+@pytest.mark.parametrize(("commit", "suffix"), [("25ce1269", " (25ce1269)"), (None, "")])
+def test_version_includes_the_commit_if_it_is_known(monkeypatch, commit, suffix) -> None:
     from tq.version import VERSION
 
-    assert run(FakeClient(), "--version").stdout == f"tq {VERSION} ({revision()})\n"
+    # The real lookup runs git, which can time out on a busy machine.
+    monkeypatch.setattr("tq.revision.revision", lambda: commit)
+    assert run(FakeClient(), "--version").stdout == f"tq {VERSION}{suffix}\n"
+
+
+def test_no_arguments_lists_the_commands() -> None:
     assert "cluster-status" in run(FakeClient()).output
 
 
