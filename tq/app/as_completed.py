@@ -66,7 +66,7 @@ class Completed(Generic[T]):
         self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
         # A suspended durable task is woken when one of these tasks finishes. Each value tells whether cancelling the
         # durable task also cancels that task, which is never the case here.
-        self._awaited = {to_bytes("id", id): False for id in self._unfinished}
+        self._awaited = {to_bytes("id", task_id): False for task_id in self._unfinished}
         # Identifies this iteration in the calling task's step history.
         self._key = digest(b"next\0", *sorted(self._awaited))
         apps = {id(handle.app): handle.app for handle in unique_handles}
