@@ -1,4 +1,4 @@
-"""Short runs of ``make torture``, with the same faults and the same checker. Each takes under a minute."""
+"""Short runs of ``make torture``, with the same faults and the same checker."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ SECONDS = float(os.environ.get("TQ_TORTURE_SECONDS", "28"))
 HAS_HOSTS = network.skip_reason() is None
 
 
+def has_enough_work(report: Report) -> bool:
+    """A busy machine needs several rounds for a meaningful check. The test's timeout limits their number."""
+    return report.tasks > 200 and report.reads > 20 and report.crashes > 0
+
+
 def run(sandbox: Sandbox, nodes: int) -> Report:
     seed = int(os.environ.get("TQ_TORTURE_SEED", random.SystemRandom().randrange(1 << 32)))
     print(f"seed {seed}")
-    report = torture(sandbox, SECONDS if nodes > 1 else SECONDS / 2, seed, print, nodes)
+    seconds = SECONDS if nodes > 1 else SECONDS / 2
+    report = torture(sandbox, seconds, seed, print, nodes, has_enough_work=has_enough_work)
     print("\n".join(report.lines()))
     assert not report.breaches, f"seed {seed}; logs and histories are in {sandbox.keep()}"
-    assert report.tasks > 200, "too few tasks ran for a meaningful check"
-    assert report.reads > 20
     assert report.faults["kill worker"] > 0
-    assert report.crashes > 0
     return report
 
 
