@@ -31,6 +31,8 @@ def count_bytecodes(call: Callable[[], object]) -> int:
             count += 1
         return trace
 
+    # Python 3.12 enables opcode events only if some frame has requested them before the call to settrace().
+    sys._getframe().f_trace_opcodes = True
     before = sys.gettrace()
     sys.settrace(trace)
     try:
