@@ -1,4 +1,4 @@
-"""A comprehension must not read an outer name that another comprehension in the same scope uses as its variable.
+"""A comprehension must not read a global or closure variable whose name is a sibling comprehension's loop variable.
 
 Python 3.12 inlines comprehensions, and such a read can raise ``UnboundLocalError``. Globals and built-ins are affected
 up to Python 3.12.3 (python/cpython#118513), and closure variables also in later versions (python/cpython#156664).
@@ -25,10 +25,11 @@ def comprehension_symbols(scope):
 
 def find_conflicts(scope):
     symbols = list(comprehension_symbols(scope))
-    bound = {symbol.get_name() for symbol in symbols if symbol.is_local()}
-    free = {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_free()}
-    outer = {s.get_name() for s in symbols if s.is_global() or (s.is_free() and s.get_name() in free)}
-    for name in sorted(bound & outer):
+    loop_variables = {symbol.get_name() for symbol in symbols if symbol.is_local()}
+    closure_variables = {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_free()}
+    globals_read = {symbol.get_name() for symbol in symbols if symbol.is_global()}
+    closure_variables_read = {symbol.get_name() for symbol in symbols if symbol.is_free()} & closure_variables
+    for name in sorted(loop_variables & (globals_read | closure_variables_read)):
         yield scope.get_name(), name
     for child in scope.get_children():
         yield from find_conflicts(child)

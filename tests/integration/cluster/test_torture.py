@@ -20,7 +20,7 @@ SECONDS = float(os.environ.get("TQ_TORTURE_SECONDS", "28"))
 HAS_HOSTS = network.skip_reason() is None
 
 
-def has_enough_work(report: Report) -> bool:
+def has_done_enough(report: Report) -> bool:
     """A busy machine needs several rounds for a meaningful check. The test's timeout limits their number."""
     return report.tasks > 200 and report.reads > 20 and report.crashes > 0
 
@@ -29,9 +29,10 @@ def run(sandbox: Sandbox, nodes: int) -> Report:
     seed = int(os.environ.get("TQ_TORTURE_SEED", random.SystemRandom().randrange(1 << 32)))
     print(f"seed {seed}")
     seconds = SECONDS if nodes > 1 else SECONDS / 2
-    report = torture(sandbox, seconds, seed, print, nodes, has_enough_work=has_enough_work)
+    report = torture(sandbox, seconds, seed, print, nodes, has_done_enough=has_done_enough)
     print("\n".join(report.lines()))
     assert not report.breaches, f"seed {seed}; logs and histories are in {sandbox.keep()}"
+    assert has_done_enough(report)
     assert report.faults["kill worker"] > 0
     return report
 

@@ -134,18 +134,21 @@ def torture(
     *,
     on_hosts: bool = False,
     changes_members: bool = False,
-    has_enough_work: Callable[[Report], bool] = lambda report: report.rounds > 0,
+    has_done_enough: Callable[[Report], bool] = lambda report: report.rounds > 0,
 ) -> Report:
-    """Run rounds for ``seconds`` and until ``has_enough_work`` is true, and return a report with any violations.
+    """Run rounds for about ``seconds``, and return a report with any violations.
 
+    The run continues past that time until ``has_done_enough`` accepts the report. A violation ends it early.
     Raises ``TortureFailed`` or ``ProcessFailed``.
     """
     report = Report()
     with Group(sandbox, nodes, profile, on_hosts=on_hosts, changes_members=changes_members) as group:
         group.start()
         deadline = time.monotonic() + seconds
-        while not report.breaches and (not has_enough_work(report) or time.monotonic() < deadline - 5):
-            remaining_s = max(5.0, deadline - time.monotonic() if has_enough_work(report) else seconds)
+        while not report.breaches and (not has_done_enough(report) or time.monotonic() < deadline - 5):
+            # An extra round gets the full time, because a short one would do little work on a busy machine.
+            remaining_s = deadline - time.monotonic() if has_done_enough(report) else seconds
+            remaining_s = max(5.0, remaining_s)
             length = min(remaining_s * 0.6 if remaining_s < ROUND_SECONDS_MAX else ROUND_SECONDS_MAX, ROUND_SECONDS_MAX)
             round_ = _Round(sandbox, group, report, length, seed + report.rounds, log)
             history = round_.run()
