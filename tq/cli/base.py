@@ -218,7 +218,7 @@ def _run_shell(command: str) -> int:
 class CliEnv:
     """A command's access to the cluster, the terminal and the clock. Tests replace these with fakes."""
 
-    client_factory: Callable[..., Any] = new_client
+    client_factory: Callable[..., Client] = new_client
     is_terminal: Callable[[], bool] = lambda: sys.stdout.isatty()
     is_interactive: Callable[[], bool] = lambda: sys.stdin.isatty()
     sleep: Callable[[float], object] = threading.Event().wait
@@ -285,7 +285,7 @@ def has_no_subcommand(context: typer.Context) -> bool:
     return False
 
 
-def connect(context: typer.Context, common: CommonOptions) -> Any:
+def connect(context: typer.Context, common: CommonOptions) -> Client:
     """Create a client for this command. Use it as a context manager."""
     env = get_env(context)
     env.verbose = common.verbose

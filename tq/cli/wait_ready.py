@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tq.cli.base import CliEnv
 from tq.cli.console import print_message
@@ -13,6 +13,9 @@ from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import NODE_KEYS
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 POLL_INTERVAL_S: Final = 0.2
 
@@ -63,7 +66,7 @@ class CopyWatch:
 
 def wait_until_ready(
     env: CliEnv,
-    client: Any,
+    client: Client,
     check: ReadinessCheck,
     timeout_s: float,
     progress_delay_s: float,

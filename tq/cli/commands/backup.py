@@ -20,6 +20,7 @@ from tq.util.atomic_write import open_replacement
 
 if TYPE_CHECKING:
     from tq.broker.offline.backup_file import BackupHeader
+    from tq.client.sync_client import Client
 
 STANDARD_STREAM: Final = Path("-")
 ATTEMPTS_MAX: Final = 3
@@ -153,7 +154,7 @@ def _check_target(file: Path) -> None:
             )
 
 
-def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHeader:
+def _write_file(client: Client, now: Callable[[], float], file: Path) -> BackupHeader:
     """Download a backup to a temporary file, and rename it to ``file`` when it is complete."""
     try:
         with open_replacement(file) as target:
@@ -162,7 +163,7 @@ def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHead
         raise ResourceFailed(f"cannot write {file}: {error.strerror}. No backup was created") from error
 
 
-def _download_with_retries(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
+def _download_with_retries(client: Client, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     """Download a backup into ``target``, starting from scratch if the broker is lost, up to ``ATTEMPTS_MAX`` times.
 
     ``NotFound`` means that the node that now responds does not have the backup that was being read.
@@ -179,7 +180,7 @@ def _download_with_retries(client: Any, now: Callable[[], float], target: IO[byt
         target.truncate()
 
 
-def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
+def _write_stdout(client: Client, now: Callable[[], float]) -> BackupHeader:
     """Download a backup to standard output. There is no retry, because a pipe cannot be rewound."""
     sys.stdout.flush()
     try:
@@ -198,7 +199,7 @@ def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
 # ---- download ----------------------------------------------------------------------------------------------
 
 
-def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
+def _download(client: Client, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     """Download a backup of the cluster's state into ``target``, and return the backup's header.
 
     The broker reports no size while it is still preparing the backup, so this function polls until there is a size.
@@ -233,7 +234,7 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
     return header
 
 
-def _sync_with_leader(client: Any) -> None:
+def _sync_with_leader(client: Client) -> None:
     """Make a linearizable read, so that a backup taken afterwards includes every change committed so far.
 
     The read tells the client the leader's latest committed log index. If there is no leader, this function only prints
@@ -251,7 +252,7 @@ def _sync_with_leader(client: Any) -> None:
         print_message(f"no leader responded, so the latest tasks may be missing from this backup ({error.message})")
 
 
-def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
+def _iter_chunks(client: Client, part: Any) -> Iterator[bytes]:
     """Yield the data of a backup's first chunk, ``part``, and then fetch and yield the rest until a chunk is empty."""
     offset = 0
     while part.data:
@@ -260,7 +261,7 @@ def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
         part = _read_part(client, part.backup, offset)
 
 
-def _read_part(client: Any, backup_id: bytes, offset: int) -> Any:
+def _read_part(client: Client, backup_id: bytes, offset: int) -> Any:
     """Fetch one chunk. A request that gets no response is repeated, so that a pause does not restart the backup."""
     for _ in range(PART_ATTEMPTS_MAX - 1):
         try:

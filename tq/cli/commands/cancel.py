@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import attrs
 import typer
@@ -15,6 +15,9 @@ from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
 from tq.cli.output import render
 from tq.cli.output.changes import print_result_rows
 from tq.model.enums import FINAL_STATE_NAMES, FINAL_STATES, STATE_GROUPS
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 
 def register(app: typer.Typer) -> None:
@@ -79,7 +82,7 @@ class _CancelCommand(BulkCommand):
     task_adjective = "unfinished"
 
     def __init__(
-        self, context: typer.Context, output: Format, client: Any, *, grace_s: float | None, wait_s: float | None
+        self, context: typer.Context, output: Format, client: Client, *, grace_s: float | None, wait_s: float | None
     ) -> None:
         """Prepare a cancellation.
 

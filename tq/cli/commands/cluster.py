@@ -36,6 +36,7 @@ from tq.errors import TqError
 from tq.model.status import ClusterStatus, NodeStatus
 
 if TYPE_CHECKING:
+    from tq.client.sync_client import Client
     from tq.observability.node_diagnostics import Problem
 
 PIPE_COLUMNS = (
@@ -264,7 +265,7 @@ def _build_row(node: NodeStatus) -> dict[str, Any]:
     return row
 
 
-def fetch_problems(client: Any, status: ClusterStatus) -> list[Problem]:
+def fetch_problems(client: Client, status: ClusterStatus) -> list[Problem]:
     """Return the problems of nodes, queues and workers. Without a leader, only the nodes are checked."""
     from tq.observability.diagnostics import list_problems
 

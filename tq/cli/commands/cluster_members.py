@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Annotated, Any, Final, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
@@ -46,6 +46,9 @@ from tq.observability.node_diagnostics import (
     list_newcomers,
 )
 from tq.util.shell_quote import command as quote_command
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 NEW_NODE_TIMEOUT_S: Final = 5.0
 """How long a broker that has just started may take to contact the cluster."""
@@ -175,7 +178,7 @@ def remove(
 class MembershipCommand:
     """One run of ``tq cluster add`` or ``tq cluster remove``, which plans, requests and watches the change."""
 
-    def __init__(self, env: CliEnv, client: Any, common: CommonOptions, nodes: list[str]) -> None:
+    def __init__(self, env: CliEnv, client: Client, common: CommonOptions, nodes: list[str]) -> None:
         self.nodes = list(dict.fromkeys(nodes))
         self._env = env
         self._client = client
@@ -201,10 +204,10 @@ class MembershipCommand:
                 return status
             self._env.sleep(POLL_INTERVAL_S)
 
-    def fetch_plan(self, **changes: list[str]) -> Plan:
+    def fetch_plan(self, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -> Plan:
         """Ask the leader which voter sets a change would pass through, without changing anything."""
         try:
-            plan: Plan = self._retry(partial(self._client.plan_nodes, **changes))
+            plan: Plan = self._retry(partial(self._client.plan_nodes, add=add, remove=remove))
         except Unsupported as error:
             fail(f"{error.message}. Upgrade the nodes first with `tq cluster roll`")
         return plan

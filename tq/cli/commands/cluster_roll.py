@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from typing import Annotated, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import attrs
 import typer
@@ -41,6 +41,9 @@ from tq.model.enums import join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.protocol.addresses import parse_one
 from tq.util.shell_quote import command as quote_command
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 PROGRESS_DELAY_S: Final = 10.0
 """How long to wait for a node before printing what is being waited for."""
@@ -132,7 +135,7 @@ class RollingRestart:
     """
 
     env: CliEnv
-    client: Any
+    client: Client
     command: str
     selected_ids: list[str]
     timeout_s: float
@@ -359,7 +362,7 @@ def expand_command(command: str, node: NodeStatus) -> str:
     return _PLACEHOLDER.sub(substitute, command)
 
 
-def _fetch_status_after_election(env: CliEnv, client: Any) -> ClusterStatus:
+def _fetch_status_after_election(env: CliEnv, client: Client) -> ClusterStatus:
     """Return the cluster status, after waiting briefly until all reachable nodes follow the same leader.
 
     Right after an election, some nodes have not learned of the new leader yet.

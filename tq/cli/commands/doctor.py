@@ -29,6 +29,7 @@ from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 
 if TYPE_CHECKING:
+    from tq.client.sync_client import Client
     from tq.config import Config
 
 COLUMNS = ("node", "about", "state", "text")
@@ -149,7 +150,7 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 
 
 def _check_cluster(
-    client: Any, node_id: str | None, check_address: Callable[[ClusterStatus, str], str | None]
+    client: Client, node_id: str | None, check_address: Callable[[ClusterStatus, str], str | None]
 ) -> Iterator[Row]:
     """Yield the findings of ``tq doctor`` about the cluster's health, nodes, queues and schedules.
 
@@ -209,7 +210,7 @@ def _check_cluster(
     yield from _check_limits(client)
 
 
-def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
+def _check_retention(client: Client, status: ClusterStatus) -> Iterator[Row]:
     """Yield a problem if retention will outgrow a disk, or a note if the data for that forecast is unavailable."""
     try:
         warning = check_retention(client, status)
@@ -220,7 +221,7 @@ def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
         yield _build_finding(None, "retention", warning, is_problem=True)
 
 
-def _check_limits(client: Any) -> Iterator[Row]:
+def _check_limits(client: Client) -> Iterator[Row]:
     """Yield a problem for each undeclared limit that tasks use, because the broker does not enforce it."""
     try:
         limits = client.limits()
@@ -238,7 +239,7 @@ def _check_limits(client: Any) -> Iterator[Row]:
             yield _build_finding(None, "limits", text, is_problem=True)
 
 
-def _check_schedules(client: Any) -> Iterator[Row]:
+def _check_schedules(client: Client) -> Iterator[Row]:
     """Yield a note for each schedule whose cron expression has a mistake, so that it does not run when one would
     expect.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -14,6 +14,9 @@ from tq.cli.options import filters
 from tq.cli.output import render
 from tq.cli.output.watch import IDLE_CHECK_S, follow_events
 from tq.model.enums import EVENT_KINDS
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 KIND_COLOURS = {
     "completed": "green", "dead": "red", "failed": "red", "crashed": "red", "timed_out": "red", "started": "cyan",
@@ -89,7 +92,7 @@ def events(
 
 
 def _print_events(
-    env: CliEnv, output: Format, client: Any, events: Any, queue: str | None, type: str | None, remaining: int | None
+    env: CliEnv, output: Format, client: Client, events: Any, queue: str | None, type: str | None, remaining: int | None
 ) -> None:
     """Print events until ``remaining`` have been printed, or indefinitely if it is None.
 

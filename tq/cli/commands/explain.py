@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
@@ -19,6 +19,9 @@ from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.views import AttemptError
 from tq.observability.task_advice import suggest_fixes
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 
 def register(app: typer.Typer) -> None:
@@ -76,7 +79,7 @@ def _format_call(facts: ExplainFacts) -> str:
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
-def _fetch_workers(client: Any, facts: ExplainFacts) -> list[Any]:
+def _fetch_workers(client: Client, facts: ExplainFacts) -> list[Any]:
     """Return the connected workers if the task is pending and no worker accepts it, and otherwise an empty list.
 
     The advice uses them to point out a misspelled task type or queue.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -26,6 +26,9 @@ from tq.cli.options.filters import TIME_FIELDS, strip_id
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 from tq.errors import NotFound
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 PIPE_COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
 TERMINAL_COLUMNS = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
@@ -139,7 +142,7 @@ def _format_filter(task_filter: dict[str, Any]) -> str:
     return ", ".join(parts) or "all"
 
 
-def _resolve_id(client: Any, text: str) -> str:
+def _resolve_id(client: Client, text: str) -> str:
     """Expand an ID prefix to the ID of a bulk operation. Raises ``NotFound`` unless exactly one matches."""
     digits = strip_id(text).replace("-", "").lower()
     # A complete UUID has 32 hexadecimal digits, and needs no lookup.

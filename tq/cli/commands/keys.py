@@ -31,6 +31,7 @@ from tq.util.redact import parse_key_reference
 
 if TYPE_CHECKING:
     from tq.auth.api_keys import ApiKey
+    from tq.client.sync_client import Client
 
 LIST_COLUMNS = ("name", "role", "queues", "id", "expires_at", "used_at", "ended", "rate", "by", "created_at")
 AUDIT_COLUMNS = ("changed_at", "by", "what", "facts", "outcome", "address")
@@ -212,11 +213,12 @@ def rotate(
         secret = None if key_file is None else _stage_new_secret(client, key, key_file)
         rotated = client.rotate_key(key, keep=keep_s or 0, secret=secret)
         if key_file is not None:
+            assert rotated.key is not None, "a rotation returns the new key"
             _write_keys(key_file, rotated.key)
     _print_new_key(rotated, key_file, common.output)
 
 
-def _stage_new_secret(client: Any, key: str, file: Path) -> str:
+def _stage_new_secret(client: Client, key: str, file: Path) -> str:
     """Generate a new secret for an API key that is being rotated, save it in the key file, and return it.
 
     The secret is saved before it is sent to the cluster, so that an interruption cannot lose it. It is written after

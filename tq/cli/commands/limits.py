@@ -109,6 +109,7 @@ def pause(
     Example: tq limits pause llm.requests --for 10m
     """
     seconds = times.parse_duration("--for", duration)
+    assert seconds is not None, "--for is required"
     with connect(context, common) as client:
         limit = client.pause_limit(name, seconds, key=key)
     _print_limit(context, common, name, limit)

@@ -11,7 +11,7 @@ from contextlib import redirect_stdout
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -31,6 +31,9 @@ from tq.cli.options import app_path, filters
 from tq.cli.output import render
 from tq.errors import NotFound
 from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 CONCURRENCY: Final = 16
 """How many histories are replayed concurrently. A task that diverges spends most of its time waiting."""
@@ -111,7 +114,7 @@ def replay(
         raise typer.Exit(EXIT_FAILED)
 
 
-def _list_ids(client: Any, queue: str | None, type: str | None) -> Iterator[str]:
+def _list_ids(client: Client, queue: str | None, type: str | None) -> Iterator[str]:
     """Yield the IDs of all unfinished durable tasks, optionally only those of one queue or type."""
     cursor = None
     while True:
@@ -123,7 +126,7 @@ def _list_ids(client: Any, queue: str | None, type: str | None) -> Iterator[str]
 
 
 def _fetch_histories(
-    client: Any, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
+    client: Client, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
 ) -> Iterator[dict[str, Any]]:
     """Yield each task's exported step history, and also save it in ``directory`` if that is set.
 
@@ -151,7 +154,7 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
         fail(f"cannot write the histories to {directory}: {error.strerror}")
 
 
-def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], call_timeout_s: float) -> list[Any]:
+def _replay_all(target: str, client: Client, documents: Iterator[dict[str, Any]], call_timeout_s: float) -> list[Any]:
     """Load the app ``target``, replay each step history against its code, and return one report for each task.
 
     Nothing is written to the cluster. ``call_timeout_s`` is how long to wait for the code to make the next recorded

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
@@ -12,6 +12,10 @@ from tq.cli.options import completion, filters
 from tq.cli.output import render
 from tq.model.divergence import ACTIONS
 from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.operations.durable_tasks import ResolutionAction
+    from tq.client.sync_client import Client
 
 COLUMNS: Final = ("id", "tasks", "type", "recorded", "held", "since_at")
 PAGE_TASKS: Final = 500
@@ -77,7 +81,7 @@ def resolve(
             return
         resolved = client.resolve(
             filters.resolve_id(client, id),
-            action,
+            cast("ResolutionAction", action),
             call=call,
             position=position,
             all_alike=all_alike,
@@ -95,7 +99,7 @@ def resolve(
         raise typer.Exit(EXIT_FAILED)
 
 
-def _print_divergences(env: CliEnv, client: Any, output: Format) -> None:
+def _print_divergences(env: CliEnv, client: Client, output: Format) -> None:
     """List the durable tasks that are paused because their code no longer matches their step history.
 
     Tasks with the same mismatch share one row, which has their number and the ID of the oldest.

@@ -342,14 +342,14 @@ class BulkCommand:
         return render.to_json(job)
 
 
-def _describe_groups(client: Any, groups: list[str]) -> str:
+def _describe_groups(client: Client, groups: list[str]) -> str:
     """Describe groups by the number of tasks in them, including the tasks of nested groups."""
     count = sum(1 for _ in islice(_iter_member_ids(client, groups, set()), MEMBERS_COUNTED_MAX))
     members = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{pluralize(count, 'member task')}"
     return f"{pluralize(len(groups), 'group')} with {members}"
 
 
-def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
+def _iter_member_ids(client: Client, groups: list[str], seen: set[str]) -> Iterator[str]:
     """Yield the IDs of the tasks in ``groups``, including the tasks in nested groups. Purged tasks are skipped.
 
     ``seen`` collects the visited IDs, so that a task in several groups is yielded only once.

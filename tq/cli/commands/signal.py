@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import attrs
 import typer
@@ -11,6 +11,9 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.options import completion, filters, payload
 from tq.cli.output import render
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 
 def register(app: typer.Typer) -> None:
@@ -91,7 +94,7 @@ def signal(
             render.print_document(attrs.asdict(sent), common.output)
 
 
-def _build_task_to_start(client: Any, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
+def _build_task_to_start(client: Client, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
     """Build the task for ``tq signal --start``, which the broker submits if no unfinished task has the unique key
     ``key``.
 

@@ -36,6 +36,7 @@ from tq.util.suggest import find_closest
 
 if TYPE_CHECKING:
     from tq.client.specs import After
+    from tq.client.sync_client import Client
 
 EXPLAIN_AFTER_S = 3.0
 """How long ``--wait`` waits before it prints why the task has not finished."""
@@ -163,7 +164,7 @@ def submit(
 
 
 def _wait_and_print_result(
-    context: typer.Context, common: CommonOptions, client: Any, id: str, wait_s: float | None
+    context: typer.Context, common: CommonOptions, client: Client, id: str, wait_s: float | None
 ) -> None:
     """Wait up to ``wait_s`` seconds for a submitted task, and print its result. Ctrl-C does not cancel the task."""
     if common.verbose:
@@ -262,7 +263,7 @@ def _parse_headers(texts: list[str]) -> dict[str, str]:
     return headers
 
 
-def _wait(client: Any, id: str, wait_s: float | None) -> Any:
+def _wait(client: Client, id: str, wait_s: float | None) -> Any:
     """Wait for a task to finish, and return its final record. Raises ``WaitTimeout`` after ``wait_s`` seconds, unless
     that is None.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -29,6 +29,9 @@ from tq.errors import BrokerUnavailable, NotFound, NotLeader
 from tq.model.enums import PART_RESULT
 from tq.model.task_options import DISPLAYED_FIELDS
 from tq.model.views import AttemptError
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 LIST_PIPE_COLUMNS = (
     "id",
@@ -108,7 +111,7 @@ def status(
             )
 
 
-def _fetch_task(client: Any, id: str) -> Any:
+def _fetch_task(client: Client, id: str) -> Any:
     """Fetch a task for ``tq status``, including its progress if possible.
 
     Only the leader has the progress of a running task. If the first response lacks it, the task is fetched again with a
@@ -123,7 +126,7 @@ def _fetch_task(client: Any, id: str) -> Any:
     return info
 
 
-def _watch(env: CliEnv, client: Any, id: str, output: Format) -> None:
+def _watch(env: CliEnv, client: Client, id: str, output: Format) -> None:
     """Print the task's current state and each change, until it finishes."""
     with client.events(id, timeout=IDLE_CHECK_S) as events:
         info = client.get(id)  # Read after subscribing, so that no change is missed.
@@ -363,7 +366,7 @@ class _TaskList:
         self.cursor = cursor
 
 
-def _fetch_tasks(client: Any, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _TaskList:
+def _fetch_tasks(client: Client, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _TaskList:
     """Fetch up to ``limit`` tasks. This may take several requests, because the broker can return short pages."""
     rows: list[dict[str, Any]] = []
     while True:
@@ -379,7 +382,7 @@ ERRORS_MAX = 1_000
 """The maximum number of rows to fetch an error for. Each one costs a request."""
 
 
-def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:
+def _add_errors(client: Client, rows: list[dict[str, Any]]) -> None:
     """Fetch the last error of each dead task, because list responses do not include errors."""
     for row in rows:
         if row["state"] == "dead" and not row["error"]:

@@ -7,7 +7,7 @@ therefore not an error. It is usually a typo, though, so commands warn about it 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import typer
@@ -16,6 +16,9 @@ from tq import limits
 from tq.cli.base import CliEnv
 from tq.errors import BrokerUnavailable, TqError
 from tq.util.suggest import describe_similar_work, find_closest, find_similar_types
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 LOOKUP_TIMEOUT_S = 2.0
 """How long ``tq submit`` waits for the list of workers."""
@@ -31,27 +34,27 @@ Names = Iterable[str]
 # ---- name lookups --------------------------------------------------------------------------------------
 
 
-def list_queues(client: Any) -> Names:
+def list_queues(client: Client) -> Names:
     """Yield the names of queues that have tasks, settings or workers."""
     yield from (queue.name for queue in client.queues())
     yield from (name for worker in client.workers() for name in worker.queues)
 
 
-def list_types(client: Any) -> Names:
+def list_types(client: Client) -> Names:
     """Yield the task types of connected workers and of recent tasks."""
     yield from (name for worker in client.workers() for name in worker.types)
     yield from (info.type for info in client.list(limit=RECENT_TASKS_MAX).tasks)
 
 
-def list_workers(client: Any) -> Names:
+def list_workers(client: Client) -> Names:
     return (worker.name for worker in client.workers())
 
 
-def list_nodes(client: Any) -> Names:
+def list_nodes(client: Client) -> Names:
     return (node["id"] for node in client.cluster_status()["nodes"])
 
 
-def list_new_nodes(client: Any) -> Names:
+def list_new_nodes(client: Client) -> Names:
     """Return the IDs of nodes that are waiting to be added."""
     return (newcomer["id"] for node in client.cluster_status()["nodes"] for newcomer in node.get("newcomers") or ())
 
@@ -59,7 +62,7 @@ def list_new_nodes(client: Any) -> Names:
 # ---- unknown names -------------------------------------------------------------------------------------
 
 
-def describe_unknown_queue(client: Any, queue: str, outcome: str = "") -> str:
+def describe_unknown_queue(client: Client, queue: str, outcome: str = "") -> str:
     """Return a warning if a queue has no tasks, settings or workers, and otherwise an empty string.
 
     ``outcome`` states what the command does anyway.
@@ -77,7 +80,7 @@ def describe_unknown_queue(client: Any, queue: str, outcome: str = "") -> str:
     return f"queue {queue!r} has no tasks, settings or workers{outcome and f' ({outcome})'}{hint}"
 
 
-def describe_unknown_type(client: Any, type: str) -> str:
+def describe_unknown_type(client: Client, type: str) -> str:
     """Return a warning if no worker or recent task has this type, and otherwise an empty string."""
     names = sorted(set(list_types(client)))
     if type in names:
@@ -96,7 +99,7 @@ class QueueChoice:
     notice: str = ""
 
 
-def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
+def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
     """Choose the queue for ``tq submit``, and return it with an optional notice for the user.
 
     If no connected worker takes this task type from the default queue, a queue that such workers do use is chosen
@@ -133,7 +136,7 @@ def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool
     )
 
 
-def _find_recent_queue(client: Any, type: str, served_queues: list[str]) -> str:
+def _find_recent_queue(client: Client, type: str, served_queues: list[str]) -> str:
     """Choose one of ``served_queues``, the queues from which workers take this task type.
 
     Prefer the queue of the newest task of that type, and otherwise return the first.

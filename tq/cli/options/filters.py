@@ -10,7 +10,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import attrs
 import typer
@@ -22,6 +22,9 @@ from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.errors import NotFound
 from tq.model.enums import STATE_GROUPS, STATE_NAMES
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
 
 T = TypeVar("T")
 
@@ -252,7 +255,7 @@ def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
     return run
 
 
-def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) -> None:
+def warn_unknown_names(client: Client, queue: str | None, type: str | None = None) -> None:
     """Warn if the queue or task type is unknown to the cluster. Call this when a filter matched no tasks."""
     queue_warning = completion.describe_unknown_queue(client, queue) if queue else ""
     type_warning = completion.describe_unknown_type(client, type) if type else ""
@@ -261,7 +264,7 @@ def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) 
             print_message(warning)
 
 
-def resolve_ids(client: Any, texts: list[str]) -> list[str]:
+def resolve_ids(client: Client, texts: list[str]) -> list[str]:
     """Resolve task IDs and prefixes. One argument may contain several, such as a pasted JSON list or column."""
     ids_by_argument = [(text, [part for part in re.split(r"[\s,;]+", text) if strip_id(part)]) for text in texts]
     # An argument that contains no ID is passed on whole, so that ``resolve_id`` reports it as invalid.
@@ -273,7 +276,7 @@ def strip_id(text: str) -> str:
     return text.strip(" \t\r\n\xa0\"'`,;()[]{}<>“”‘’")
 
 
-def resolve_id(client: Any, text: str) -> str:
+def resolve_id(client: Client, text: str) -> str:
     """Expand a unique ID prefix to a full task ID. A full ID is returned without a lookup.
 
     Raises ``BadParameter`` if ``text`` is malformed and ``NotFound`` if no task matches. Exits with a list of

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from tq.cli.output import render
 from tq.errors import NotFound
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
 
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
+
 LINKS_MAX: Final = 10
 Cause = tuple[str, ExplainFacts]
 """The explanation of another task or group, and its facts."""
 
 
-def find_causes(client: Any, facts: ExplainFacts) -> list[Cause]:
+def find_causes(client: Client, facts: ExplainFacts) -> list[Cause]:
     """Return the tasks and groups that account for a task's state, from the nearest to the root cause.
 
     A task waits, or was skipped, because of the item that it needs. In the other direction, a child task or promise is
@@ -28,7 +31,7 @@ def find_causes(client: Any, facts: ExplainFacts) -> list[Cause]:
     return causes
 
 
-def _find_cause(client: Any, facts: ExplainFacts, seen: set[str]) -> Cause | None:
+def _find_cause(client: Client, facts: ExplainFacts, seen: set[str]) -> Cause | None:
     is_cancelled = facts["state"] == "cancelled" and not facts.get("reason")
     for id in facts.get("awaited_by", []) if is_cancelled else _needed_ids(facts):
         if id in seen:

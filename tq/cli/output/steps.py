@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tq.cli import times
 from tq.cli.base import CliEnv, Format
@@ -11,10 +11,13 @@ from tq.cli.console import echo_fields
 from tq.cli.output import render
 from tq.errors import NotFound, Unsupported
 
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
+
 STEP_COLUMNS: Final = ("step", "result", "took", "started_at", "tasks", "undo")
 
 
-def fetch_steps(client: Any, id: str) -> list[Any]:
+def fetch_steps(client: Client, id: str) -> list[Any]:
     """Fetch a task's whole step history, page by page.
 
     Return an empty list if the task has no steps, or if the broker is too old to store steps.

@@ -13,9 +13,10 @@ from tq.model.task_spec import JSON
 
 if TYPE_CHECKING:
     from tq.client.operations.values import StoredValue
+    from tq.client.sync_client import Client
 
 
-def fetch_values(client: Any, id: str) -> dict[str, StoredValue]:
+def fetch_values(client: Client, id: str) -> dict[str, StoredValue]:
     """Return a task's values, or nothing for a group, a replaced or purged task, or a broker that is too old."""
     with suppress(NotFound, Unsupported):
         seen = client.task_values(id)
