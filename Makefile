@@ -88,7 +88,7 @@ format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
 	$(BIN)/python -m ruff format .
 
 pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
-	$(BIN)/python -m tests.tools.docs.cli_reference docs/cli.md docs/configuration.md
+	$(BIN)/python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md
 	$(BIN)/python -m tests.tools.docs.protocol_vectors
 	$(BIN)/python -m tests.tools.docs.protoset
 	$(BIN)/python -m tests.tools.docs.state_diagram
@@ -102,14 +102,14 @@ $(DOCS)/.installed: docs/site/requirements.txt
 	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
-bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/performance.md [NODES=3]
-	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
+bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/reference/performance.md [NODES=3]
+	$(BIN)/tq bench --nodes $(NODES) --output docs/reference/performance.md
 
-bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=loopback, zones, tasks, steps or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update docs/reference/performance.md [PART=loopback, zones, tasks, steps or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
-	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --output docs/performance.md
+	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --output docs/reference/performance.md
 
 torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
 	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
@@ -134,7 +134,7 @@ powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, 
 containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
 	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
 
-kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/kubernetes.md
+kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/operations/kubernetes.md
 	TQ_KUBERNETES=1 $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/kubernetes
 
 manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; needs helm

@@ -1,8 +1,8 @@
 """tq's exceptions, each with a stable code, a retry hint and the party at fault.
 
 Codes are part of the protocol and never change their meaning. An error is serialized as
-``[code, message, retryable, retry_after_ms, leader, fault, detail]`` (see docs/protocol.md), and the client raises the
-class that is registered here for its code.
+``[code, message, retryable, retry_after_ms, leader, fault, detail]`` (see docs/internals/protocol.md), and the client
+raises the class that is registered here for its code.
 """
 
 from __future__ import annotations

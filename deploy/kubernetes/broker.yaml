@@ -1,5 +1,5 @@
 # Three brokers, and the updater that replaces their pods.
-# Replace each `image` with your own, and follow docs/kubernetes.md.
+# Replace each `image` with your own, and follow docs/operations/kubernetes.md.
 # Generated from deploy/helm/tq by `make manifests` (checksum 29c9c41043c882a0).
 ---
 apiVersion: policy/v1
@@ -104,7 +104,7 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: 20Gi}} # see docs/sizing.md
+        resources: {requests: {storage: 20Gi}} # see docs/operations/sizing.md
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -1,5 +1,5 @@
 # A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
-# Replace each `image` with your own, and follow docs/kubernetes.md.
+# Replace each `image` with your own, and follow docs/operations/kubernetes.md.
 # Generated from deploy/helm/tq by `make manifests` (checksum c76ab1ff9e01a487).
 ---
 apiVersion: v1

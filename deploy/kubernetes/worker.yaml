@@ -1,5 +1,5 @@
 # The workers for one app.
-# Replace each `image` with your own, and follow docs/kubernetes.md.
+# Replace each `image` with your own, and follow docs/operations/kubernetes.md.
 # Generated from deploy/helm/tq by `make manifests` (checksum 8b923468123eb5bf).
 ---
 apiVersion: apps/v1

@@ -1,5 +1,5 @@
 # Each job is one cluster, or a group of workers if its name contains "worker".
-# See docs/backup.md and docs/operations.md for how to respond to an alert.
+# See docs/operations/backup.md and docs/operations/failures.md for how to respond to an alert.
 groups:
   - name: tq
     rules:

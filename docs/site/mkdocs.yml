@@ -20,67 +20,85 @@ theme:
 
 nav:
   - Overview: README.md
+  - docs/README.md
+  - Getting started:
+      - docs/start/tutorial.md
+      - docs/start/guarantees.md
+      - docs/start/platforms.md
   - Guides:
-      - docs/tutorial.md
-      - docs/tasks.md
-      - docs/scheduling.md
-      - docs/workflows.md
-      - docs/durable-execution.md
-      - docs/rate-limited-apis.md
-      - docs/workers.md
-      - docs/testing.md
-      - docs/celery.md
-      - docs/integrations.md
-      - docs/multi-tenant.md
+      - docs/guides/tasks.md
+      - docs/guides/workflows.md
+      - docs/guides/schedules.md
+      - docs/guides/limits.md
+      - docs/guides/workers.md
+      - docs/guides/testing.md
+      - docs/guides/multi-tenant.md
       - Example projects:
           - docs/examples/shop/README.md
           - docs/examples/durable_tasks/README.md
           - docs/examples/documents/README.md
           - docs/examples/multi_tenant/README.md
+  - Durable execution:
+      - docs/durable/steps.md
+      - docs/durable/waits.md
+      - docs/durable/long-running.md
+      - docs/durable/task-output.md
+      - docs/durable/deploying.md
+      - docs/durable/replay-rules.md
+  - Integrations:
+      - docs/integrations/celery.md
+      - docs/integrations/web-frameworks.md
+      - docs/integrations/outbox.md
+      - docs/integrations/pydantic-ai.md
   - Operations:
-      - docs/deployment.md
-      - docs/kubernetes.md
-      - docs/upgrading.md
-      - docs/sizing.md
-      - docs/security.md
-      - docs/encryption.md
-      - docs/monitoring.md
-      - docs/backup.md
-      - docs/troubleshooting.md
+      - docs/operations/deployment.md
+      - docs/operations/kubernetes.md
+      - docs/operations/membership.md
+      - docs/operations/security.md
+      - docs/operations/encryption.md
+      - docs/operations/monitoring.md
+      - docs/operations/logging.md
+      - docs/operations/sizing.md
+      - docs/operations/backup.md
+      - docs/operations/failures.md
+      - docs/operations/troubleshooting.md
   - Reference:
-      - docs/guarantees.md
-      - docs/consistency.md
       - Python API:
-          - docs/api.md
-          - docs/api/tasks.md
-          - docs/api/workflows.md
-          - docs/api/inside-a-task.md
-          - docs/api/clients.md
-          - docs/api/requests.md
-          - docs/api/responses.md
-          - docs/api/errors.md
-          - docs/api/testing.md
-          - docs/api/integrations.md
-      - docs/cli.md
-      - docs/configuration.md
-      - docs/task-reference.md
-      - docs/durable-reference.md
-      - docs/client.md
-      - docs/worker-reference.md
-      - docs/celery-reference.md
-      - docs/outbox.md
-      - docs/logging.md
-      - docs/operations.md
-      - docs/http.md
-      - docs/performance.md
-      - docs/platforms.md
-      - docs/changelog.md
-  - For contributors:
-      - docs/architecture.md
-      - docs/protocol.md
-      - docs/raft.md
-      - docs/decisions/README.md
-      - docs/contributing.md
+          - docs/reference/api/README.md
+          - docs/reference/api/tasks.md
+          - docs/reference/api/workflows.md
+          - docs/reference/api/inside-a-task.md
+          - docs/reference/api/clients.md
+          - docs/reference/api/requests.md
+          - docs/reference/api/responses.md
+          - docs/reference/api/errors.md
+          - docs/reference/api/testing.md
+          - docs/reference/api/integrations.md
+      - docs/reference/cli.md
+      - docs/reference/configuration.md
+      - docs/reference/http.md
+      - docs/reference/lifecycle.md
+      - docs/reference/tasks.md
+      - docs/reference/limits.md
+      - docs/reference/workers.md
+      - docs/reference/client.md
+      - docs/reference/celery.md
+      - docs/reference/performance.md
+      - docs/reference/consistency.md
+  - Releases:
+      - docs/releases/changelog.md
+      - docs/releases/upgrading.md
+      - docs/releases/compatibility.md
+      - docs/releases/renamed-log-events.md
+  - Internals:
+      - docs/internals/architecture.md
+      - docs/internals/raft.md
+      - docs/internals/protocol.md
+      - docs/internals/decisions/README.md
+      - docs/internals/contributing.md
+      - docs/internals/extending.md
+      - docs/internals/testing.md
+      - docs/internals/benchmarks.md
 
 markdown_extensions:
   - tables

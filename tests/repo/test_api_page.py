@@ -1,4 +1,4 @@
-"""docs/api/ has an entry for every public name, and every entry has a docstring for the site to display."""
+"""docs/reference/api/ has an entry for every public name, and every entry has a docstring for the site to display."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import tq
 from tq import testing
 from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
-PAGES = sorted((Path(__file__).parents[2] / "docs" / "api").glob("*.md"))
+PAGES = sorted((Path(__file__).parents[2] / "docs" / "reference" / "api").glob("*.md"))
 ENTRIES = [entry for page in PAGES for entry in re.findall(r"^::: (\S+)$", page.read_text("utf-8"), re.MULTILINE)]
 
 

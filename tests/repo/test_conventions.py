@@ -148,7 +148,7 @@ def test_every_page_is_reachable_from_the_readme() -> None:
 def test_every_page_is_in_the_site_navigation() -> None:
     config = (ROOT / "docs" / "site" / "mkdocs.yml").read_text(encoding="utf-8")
     listed = {ROOT / name for name in re.findall(r"(\S+\.md)$", config, re.MULTILINE)}
-    decision_records = set((ROOT / "docs" / "decisions").glob("0*.md"))  # Their index page lists them.
+    decision_records = set((ROOT / "docs" / "internals" / "decisions").glob("0*.md"))  # Their index page lists them.
     assert listed == set(PAGES) - decision_records
 
 

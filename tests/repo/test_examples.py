@@ -1,4 +1,4 @@
-"""Run the examples in docs/testing.md and the projects in docs/examples."""
+"""Run the examples in docs/guides/testing.md and the projects in docs/examples."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import textwrap
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "testing.md"
+PAGE = ROOT / "docs" / "guides" / "testing.md"
 SHOP = ROOT / "docs" / "examples" / "shop"
 DURABLE_TASKS = ROOT / "docs" / "examples" / "durable_tasks"
 DOCUMENTS = ROOT / "docs" / "examples" / "documents"
@@ -42,7 +42,7 @@ def test_rate_limit_example_passes() -> None:
 
 
 def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
-    page = (ROOT / "docs" / "rate-limited-apis.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "limits.md").read_text(encoding="utf-8")
     source = "".join(path.read_text(encoding="utf-8") for path in DOCUMENTS.rglob("*.py"))
     blocks = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
@@ -55,7 +55,7 @@ def test_multi_tenant_example_passes() -> None:
 
 
 def test_multi_tenant_guide_quotes_the_example() -> None:
-    page = (ROOT / "docs" / "multi-tenant.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "multi-tenant.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```(?:python|js)\n(?:#|//) (\S+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == len(re.findall(r"^```(?:python|js)$", page, re.MULTILINE)) > 0
     for name, code in blocks:

@@ -720,7 +720,7 @@ def test_eager_imports(text: str, modules: set[str]) -> None:
 
 
 def test_architecture_page_lists_the_packages_in_order() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "internals" / "architecture.md").read_text(encoding="utf-8")
     section = page.split("\n## Packages\n")[1].split("\n## ")[0]
     first_column = "\n".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("|"))
     assert re.findall(r"`tq/(\w+)(?:\.py|/)`", first_column) == [package for package in LAYERS if package != "tq"]

@@ -23,8 +23,12 @@ def test_dirty_tree_or_undated_version_is_rejected() -> None:
 
 def test_changelog_matches_the_version_and_formats() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    headings = re.findall(r"^## (\d\S*) - ", (ROOT / "docs" / "changelog.md").read_text("utf-8"), re.MULTILINE)
-    rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (ROOT / "docs" / "changelog.md").read_text("utf-8"), re.MULTILINE)
+    headings = re.findall(
+        r"^## (\d\S*) - ", (ROOT / "docs" / "releases" / "changelog.md").read_text("utf-8"), re.MULTILINE
+    )
+    rows = re.findall(
+        r"^\| (\d\S*) \|(.*)\|$", (ROOT / "docs" / "releases" / "compatibility.md").read_text("utf-8"), re.MULTILINE
+    )
     assert [release for release, _formats in rows] == headings
     release, formats = rows[0]
     assert release == version

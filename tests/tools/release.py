@@ -43,7 +43,7 @@ def refusal(version: str, changelog: str, changed: str) -> str | None:
     if changed:
         return f"the tree is changed; commit first:\n{changed.rstrip()}"
     if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):
-        return f'docs/changelog.md does not name {version} with its day: "## {version} - YYYY-MM-DD"'
+        return f'docs/releases/changelog.md does not name {version} with its day: "## {version} - YYYY-MM-DD"'
     return None
 
 
@@ -116,7 +116,7 @@ def run_worker_tests(python: Path) -> None:
 
 def main() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    changelog = (ROOT / "docs" / "changelog.md").read_text("utf-8")
+    changelog = (ROOT / "docs" / "releases" / "changelog.md").read_text("utf-8")
     reason = refusal(version, changelog, run("git", "status", "--porcelain"))
     if reason:
         sys.exit(f"no release: {reason}")

@@ -1,6 +1,6 @@
-"""Measures the figures in docs/sizing.md on real brokers. It takes about six minutes.
+"""Measures the figures in docs/operations/sizing.md on real brokers. It takes about six minutes.
 
-Run it as ``python -m tests.tools.sizing --output docs/sizing.md``.
+Run it as ``python -m tests.tools.sizing --output docs/operations/sizing.md``.
 """
 
 from __future__ import annotations

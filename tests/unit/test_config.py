@@ -1,4 +1,4 @@
-"""Configuration loading: precedence, origins, validation, and the examples in docs/configuration.md."""
+"""Configuration loading: precedence, origins, validation, and the examples in docs/reference/configuration.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tq import config as c
 from tq.errors import ConfigError
 
-PAGE = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "configuration.md").read_text()
 KEYS = {
     f"{section}.{field.name}": field
     for section, cls in c.SECTIONS.items()

@@ -1,4 +1,4 @@
-"""Formats benchmark results as text, JSON and the Markdown tables in docs/performance.md."""
+"""Formats benchmark results as text, JSON and the Markdown tables in docs/reference/performance.md."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def main(arguments: list[str]) -> int:
     ):
         print(
             f"tq bench: cannot write to {options.output}: it does not exist, or lacks the begin and end markers of "
-            f"the results table for --nodes {options.nodes}. See docs/performance.md for an example",
+            f"the results table for --nodes {options.nodes}. See docs/reference/performance.md for an example",
             file=sys.stderr,
         )
         return 2
@@ -128,7 +128,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--output",
         type=Path,
-        help="write the results table between the markers in this Markdown file, such as docs/performance.md",
+        help="write the results table between the markers in this Markdown file, such as docs/reference/performance.md",
     )
     parser.add_argument(
         "--nodes",

@@ -4,7 +4,7 @@
 are specific to each node.
 
 To add a setting, add an attribute to its section and run ``make pages``. The descriptions appear in ``tq config show``
-and docs/configuration.md. Each section's docstring becomes its introduction on that page.
+and docs/reference/configuration.md. Each section's docstring becomes its introduction on that page.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class NodeSection:
     listen: str = _setting(
         f"127.0.0.1:{limits.PORT_CLIENT}",
         "The address on which the node accepts clients and workers.",
-        "If other machines can reach this address, clients need [TLS and an API key](security.md) by default.",
+        "If other machines can reach this address, clients need [TLS and an API key](../operations/security.md) by default.",
         validator=validate_address,
     )
     advertise: str = _setting(
@@ -168,7 +168,7 @@ class ClusterSection:
         limits.DOWNGRADE_WINDOW_MS_DEFAULT,
         "How long after the upgrade of its last node a cluster keeps the log format of the previous release.",
         "The cluster then switches to the newest format, which makes retention cheaper and "
-        "[ends downgrades](upgrading.md#mixed-versions-and-downgrades). The leader's value applies, and a single "
+        "[ends downgrades](../releases/upgrading.md#mixed-versions-and-downgrades). The leader's value applies, and a single "
         "node uses it too. Use 0 to switch immediately.",
         validator=Between(0, limits.DURATION_MS_MAX),
     )
@@ -230,7 +230,7 @@ class RetentionSection:
     finished_keep_bytes: int = _setting(
         0,
         "The maximum total size of the completed, cancelled, expired and skipped tasks to keep, or 0 for no limit.",
-        "The oldest are purged first. See [what the limit counts](guarantees.md#limiting-retention-by-size). It takes "
+        "The oldest are purged first. See [what the limit counts](lifecycle.md#limiting-retention-by-size). It takes "
         "effect once every node runs 0.5.0 or later, and then prevents a downgrade to 0.4.0.",
         validator=Between(0, limits.FINISHED_KEEP_BYTES_MAX),
     )
@@ -253,7 +253,7 @@ class StorageSection:
     sync: Literal["inline", "thread", "auto"] = _setting(
         "auto",
         "Whether the journal is synced to disk on the event loop or in a separate thread.",
-        "`inline` always [syncs](raft.md#sync) on the event loop, and `thread` always uses the thread. `auto` uses "
+        "`inline` always [syncs](../internals/raft.md#sync) on the event loop, and `thread` always uses the thread. `auto` uses "
         "the thread when the disk is slow.",
     )
     checkpoint_ms: int = _setting(
@@ -266,7 +266,7 @@ class StorageSection:
     log_keep_bytes: int = _setting(
         limits.RAFT_KEEP_BYTES,
         "How much of the Raft log is kept so that unavailable nodes can catch up.",
-        "A node that falls further behind receives a [snapshot](raft.md#snapshots), which is a copy of the whole "
+        "A node that falls further behind receives a [snapshot](../internals/raft.md#snapshots), which is a copy of the whole "
         "state. The setting applies only to clusters.",
         validator=Between(limits.MIB, 1 << 40),
     )
@@ -285,13 +285,13 @@ class StorageSection:
 @attrs.frozen
 class LimitsSection:
     """The limits that you can configure. All other limits are fixed, and are defined in `tq/limits.py`. The [wire
-    protocol](protocol.md#limits) lists those that affect clients."""
+    protocol](../internals/protocol.md#limits) lists those that affect clients."""
 
     disk_free_min_bytes: int = _setting(
         limits.DISK_FREE_BYTES_MIN_DEFAULT,
         "The free disk space below which the broker rejects submissions.",
         "The broker checks once a second, and responds with `DISK_FULL`. Other operations continue. When only the "
-        "[reserve](operations.md#full-disk) is left, workers also hold back results larger than 1 KiB.",
+        "[reserve](../operations/failures.md#full-disk) is left, workers also hold back results larger than 1 KiB.",
         validator=Between(0, 1 << 60),
     )
     connections_max: int = _setting(
@@ -368,7 +368,7 @@ class TlsSection:
 
 @attrs.frozen
 class AuthSection:
-    """Authentication of clients and workers. Create API keys with `tq keys create`. See [Security](security.md)."""
+    """Authentication of clients and workers. Create [API keys](../operations/security.md) with `tq keys create`."""
 
     required: Literal["auto", "true", "false", "elsewhere"] = _setting(
         "auto",

@@ -1,4 +1,4 @@
-"""The formula for the size at which a store levels off. ``tq doctor`` uses it, and docs/sizing.md explains it."""
+"""The formula for the size at which a store levels off. ``tq doctor`` uses it, and the sizing guide explains it."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@
 
 The two ends share a base class and differ in their transition tables, which map (state, trigger) to the next state. A
 missing transition raises ProtocolError if the peer caused it, and AssertionError if this end did. All state changes go
-through the table, and a test compares the states with ``docs/protocol.md``.
+through the table, and a test compares the states with ``docs/internals/protocol.md``.
 
     GREETING      only HELLO is allowed, and frames must be small
     NEGOTIATING   HELLO has been sent, but not its reply

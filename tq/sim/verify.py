@@ -2,7 +2,7 @@
 
 A scenario (see ``scenario.py``) runs complete brokers on simulated disks, clocks and networks, with clients and workers
 that misbehave. The same seed and tq version always produce the same run, so each failure is reported with its seed.
-docs/contributing.md describes what is and is not simulated.
+docs/internals/testing.md describes what is and is not simulated.
 """
 
 from __future__ import annotations

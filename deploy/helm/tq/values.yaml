@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains the installation. The brokers' resources are named after the Helm release.
+# docs/operations/kubernetes.md explains the installation. The brokers' resources are named after the Helm release.
 
 image: tq # built from deploy/Dockerfile and pushed to your registry
 imagePullSecrets: []
@@ -10,7 +10,7 @@ broker:
   # Settings that override broker.toml, such as TQ_RETENTION__FINISHED_KEEP_MS: "3600000".
   env: {}
   storage:
-    # Allow 2.5 times the store plus 1 GiB (docs/sizing.md). With the default retention, 20 GiB fit 1,000 small tasks
+    # Allow 2.5 times the store plus 1 GiB (docs/operations/sizing.md). With the default retention, 20 GiB fit 1,000 small tasks
     # per second without idempotency keys. Kubernetes rejects later changes to the size and class of a StatefulSet.
     size: 20Gi
     className: ""

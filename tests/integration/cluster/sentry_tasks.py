@@ -1,4 +1,4 @@
-"""An app that reports failures to Sentry, configured as in docs/monitoring.md."""
+"""An app that reports failures to Sentry, configured as in docs/operations/monitoring.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run each example in docs/client.md against a real broker and the sample worker."""
+"""Run each example in docs/reference/client.md against a real broker and the sample worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox
 
-PAGE = ROOT / "docs" / "client.md"
+PAGE = ROOT / "docs" / "reference" / "client.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
 
 

@@ -1,4 +1,4 @@
-"""Run the examples in docs/integrations.md, using Django's task framework or its backport, whichever is installed."""
+"""Run the web framework and outbox guides, using Django's task framework or its backport, whichever is installed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.integration.cluster.pages import Reader, blocks
 from tests.integration.cluster.processes import ROOT, Sandbox
 
-PAGE = ROOT / "docs" / "integrations.md"
+PAGES = ROOT / "docs" / "integrations"
 HAS_TASKS = django.VERSION >= (6,)
 
 
@@ -45,7 +45,7 @@ def test_examples_work(sandbox: Sandbox) -> None:
     reader = DjangoReader(sandbox)
     reader.ports["7379"] = broker.address.rpartition(":")[2]
     reader.environ["TQ_BROKERS"] = broker.address
-    for block in blocks(PAGE):
+    for block in blocks(PAGES / "web-frameworks.md") + blocks(PAGES / "outbox.md"):
         reader.read(block)
     source = RESULT if HAS_TASKS else RESULT.replace("django.tasks", "django_tasks")
     worker = reader.background["worker"].log.read_text().partition(" worker=")[2].split()[0]

@@ -16,7 +16,9 @@ WAIT_S = 60
 
 
 def test_brokers_store_no_encrypted_value_as_plaintext(sandbox):
-    (recipe,) = [text for _language, text in blocks(ROOT / "docs/encryption.md") if text.startswith("# encrypted.py")]
+    (recipe,) = [
+        text for _language, text in blocks(ROOT / "docs/operations/encryption.md") if text.startswith("# encrypted.py")
+    ]
     (sandbox.folder / "encrypted.py").write_text(recipe)
     shutil.copy(APP, sandbox.folder)
     broker = sandbox.broker()

@@ -328,7 +328,7 @@ def serves_https(port: int, signer: Signer) -> bool:
 
 (EXAMPLE,) = re.findall(
     r"^```python\n(.*?)^```$",
-    (ROOT / "docs" / "http.md").read_text(encoding="utf-8").partition("\n## gRPC")[2],
+    (ROOT / "docs" / "reference" / "http.md").read_text(encoding="utf-8").partition("\n## gRPC")[2],
     re.MULTILINE | re.DOTALL,
 )
 

@@ -11,14 +11,14 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["monitoring", "celery"])
+@pytest.mark.parametrize("page", ["operations/monitoring", "operations/logging", "integrations/celery"])
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")
 
 
 def test_pages_use_distinct_task_ids() -> None:
     """A reader who follows several pages with one broker would otherwise get a conflict."""
-    pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     ids = [id for page in pages for id in set(re.findall(r"--id ([0-9a-f-]{36})", page.read_text(encoding="utf-8")))]
     assert ids
     assert len(ids) == len(set(ids))

@@ -19,7 +19,7 @@ from tq import Client
 from tq.client.operations.streams import Part, encode_part
 from tq.web.api.routes import OPERATIONS
 
-PAGE = (ROOT / "docs" / "http.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Real reverse proxies in front of a node, configured as in docs/http.md and in other common ways.
+"""Real reverse proxies in front of a node, configured as in docs/reference/http.md and in other common ways.
 
 The visitor uses plain HTTP, over which browsers send the least information about a form's origin.
 """
@@ -23,8 +23,8 @@ from tests.support.programs import program
 NAME = "tasks.example"
 VISITOR_ADDRESS = "127.0.0.9"
 """The visitor's source address. It is a loopback address that differs from the proxy's."""
-DOCUMENTED_BLOCKS = dict(blocks(ROOT / "docs" / "http.md"))
-"""The code blocks of docs/http.md, by language."""
+DOCUMENTED_BLOCKS = dict(blocks(ROOT / "docs" / "reference" / "http.md"))
+"""The code blocks of docs/reference/http.md, by language."""
 
 
 @attrs.frozen

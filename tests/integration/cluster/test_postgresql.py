@@ -1,4 +1,4 @@
-"""Run the fencing token example in docs/integrations.md against a real PostgreSQL server."""
+"""Run the fencing token example in docs/integrations/outbox.md against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def connection() -> Iterator[Any]:
 
 
 def test_write_with_a_stale_fencing_token_is_rejected(connection: Any) -> None:
-    page = blocks(ROOT / "docs" / "integrations.md")
+    page = blocks(ROOT / "docs" / "integrations" / "outbox.md")
     (source,) = [text for _language, text in page if text.startswith("# fenced.py\n")]
     namespace: dict[str, Any] = {}
     exec(source, namespace)

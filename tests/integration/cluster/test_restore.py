@@ -1,4 +1,4 @@
-"""The restore drill from docs/backup.md: all nodes and disks are lost under load, and a backup is restored."""
+"""The documented restore drill: all nodes and disks are lost under load, and a backup is restored."""
 
 from __future__ import annotations
 

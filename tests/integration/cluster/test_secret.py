@@ -1,4 +1,4 @@
-"""Rotating the cluster secret without downtime, as described in docs/configuration.md."""
+"""Rotating the cluster secret without downtime, as described in docs/reference/configuration.md."""
 
 from __future__ import annotations
 

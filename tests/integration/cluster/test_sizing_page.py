@@ -1,4 +1,4 @@
-"""The example in docs/sizing.md that splits work across two clusters."""
+"""The example in docs/operations/sizing.md that splits work across two clusters."""
 
 from tests.integration.cluster.pages import FILE_NAME, blocks
 from tests.integration.cluster.processes import ROOT, eventually
@@ -8,7 +8,7 @@ from tq.bench.processes import TQ_COMMAND
 
 def test_each_app_uses_its_own_cluster_and_survives_an_outage_of_the_other(sandbox):
     orders, mail = sandbox.broker(name="orders"), sandbox.broker(name="mail")
-    for language, text in blocks(ROOT / "docs" / "sizing.md"):
+    for language, text in blocks(ROOT / "docs" / "operations" / "sizing.md"):
         if language == "python":
             (sandbox.folder / FILE_NAME.match(text)[1]).write_text(text)
     environ = {"ORDERS_BROKERS": orders.address, "MAIL_BROKERS": mail.address}

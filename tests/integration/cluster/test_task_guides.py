@@ -9,6 +9,17 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows", "encryption"])
+@pytest.mark.parametrize(
+    "page",
+    [
+        "start/tutorial",
+        "guides/tasks",
+        "reference/tasks",
+        "guides/schedules",
+        "reference/limits",
+        "guides/workflows",
+        "operations/encryption",
+    ],
+)
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")

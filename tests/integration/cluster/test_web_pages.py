@@ -673,7 +673,9 @@ def test_key_that_is_pasted_into_the_search_is_not_shown(web: WebServer, queue: 
 
 
 def test_javascript_example_works_in_the_browser_console(page: Page, web: WebServer) -> None:
-    (example,) = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE | re.DOTALL)
+    (example,) = re.findall(
+        r"^```js\n(.*?)^```$", (ROOT / "docs" / "reference" / "http.md").read_text(), re.MULTILINE | re.DOTALL
+    )
     page.goto("/")
     text = example.replace("127.0.0.1:8080", web.address).replace("console.log", "return ")
     assert page.evaluate(f"async () => {{ {text} }}") == "completed"

@@ -1,6 +1,6 @@
 """Workflows, schedules and limits on three real nodes whose leader is killed repeatedly.
 
-The outcomes must match docs/guarantees.md. ``TQ_LONG=1`` uses 10,000 tasks, and ten failovers for the schedule.
+The outcomes must match the guides. ``TQ_LONG=1`` uses 10,000 tasks, and ten failovers for the schedule.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Follows ``docs/upgrading.md`` under load, while durable tasks are suspended and paused."""
+"""Follows ``docs/releases/upgrading.md`` under load, while durable tasks are suspended and paused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Containers with systemd and a clone of the repository, which run the exact commands in docs/deployment.md."""
+"""Containers with systemd and a clone of the repository, which run the commands in docs/operations/deployment.md."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from tests.system.deploy.containers import ROOT, Podman, eventually
 
-PAGE = (ROOT / "docs" / "deployment.md").read_text()
+PAGE = (ROOT / "docs" / "operations" / "deployment.md").read_text()
 PREFIX = "tq-test-"
 NETWORK = "tq-test-machines"
 RUNS = "systemctl is-system-running"

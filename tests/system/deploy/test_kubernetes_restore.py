@@ -1,4 +1,4 @@
-"""Runs the plain restore steps from docs/kubernetes.md, with a fake ``kubectl`` that runs pod commands locally."""
+"""Runs the plain restore steps from the Kubernetes guide, with a fake ``kubectl`` that runs pod commands locally."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the single-node setup from docs/deployment.md under a real systemd."""
+"""Runs the single-node setup from docs/operations/deployment.md under a real systemd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets up three machines as in docs/deployment.md, restores a backup as in docs/backup.md, and loses a machine."""
+"""Sets up three machines and restores a backup as in docs/operations/, and then loses a machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Add and remove machines under load, using the exact commands in docs/deployment.md."""
+"""Add and remove machines under load, using the exact commands in docs/operations/membership.md."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tq.errors import TqError
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 
-SECTION = (ROOT / "docs" / "deployment.md").read_text().partition("\n## Adding and removing nodes\n")[2]
+PAGE = (ROOT / "docs" / "operations" / "membership.md").read_text()
 
 
 def documented_commands(heading: str) -> list[str]:
     """Return the commands below a heading."""
-    part = re.split(r"^##+ ", SECTION.partition(f"\n### {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
+    part = re.split(r"^##+ ", PAGE.partition(f"\n## {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
     commands = "".join(re.findall(r"```sh\n(.*?)```", part, re.DOTALL)).splitlines()
     assert commands, f"the page has no commands below {heading}"
     return commands

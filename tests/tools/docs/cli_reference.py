@@ -19,7 +19,7 @@ from tests.tools.docs import config_reference
 from tq.cli.help_layout import FILTERS, format_argument, has_filters
 from tq.cli.main import new_app
 
-MARK = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/cli.md -->"
+MARK = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/reference/cli.md -->"
 COMMON = (
     "--brokers",
     "--api-key-file",
@@ -139,7 +139,10 @@ def _escaped(text: str) -> str:
 
 def main(arguments: list[str]) -> None:
     if not arguments:
-        typer.echo("usage: python -m tests.tools.docs.cli_reference docs/cli.md docs/configuration.md", err=True)
+        typer.echo(
+            "usage: python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md",
+            err=True,
+        )
         raise SystemExit(2)
     for page in map(Path, arguments):
         page.write_text(renewed(page.read_text(encoding="utf-8")), encoding="utf-8")

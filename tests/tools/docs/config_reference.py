@@ -1,6 +1,6 @@
 """Generate the configuration reference from each setting's description, type, range and default.
 
-``tests/tools/docs/cli_reference.py`` inserts it between two markers in docs/configuration.md, and preserves the rest of
+``cli_reference.py`` inserts it between two markers in docs/reference/configuration.md, and preserves the rest of
 the page.
 """
 
@@ -15,7 +15,7 @@ import attrs
 from tq import config, limits
 from tq.cli import times
 
-BEGIN = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/configuration.md -->"
+BEGIN = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/reference/configuration.md -->"
 END = "<!-- From here on by hand -->"
 UNITS = {"_ms": "ms", "_bytes": "bytes"}
 """The unit for each suffix of a setting's name."""

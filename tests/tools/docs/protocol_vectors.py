@@ -1,8 +1,8 @@
-"""Writes docs/protocol.json for authors of clients in other languages. Run ``python -m
+"""Writes docs/internals/protocol.json for authors of clients in other languages. Run ``python -m
 tests.tools.docs.protocol_vectors``.
 
 The file lists every message with its number, its fields, and example frames with their values. Bytes appear as
-``{"hex": "00ff"}``. Scalar task options that are missing from docs/protocol.md also get a row there.
+``{"hex": "00ff"}``. Scalar task options that are missing from docs/internals/protocol.md also get a row there.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tq.model.task_options import OPAQUE_OPTIONS, SCALAR_OPTIONS, Integer, Text
 from tq.protocol.codec import MESSAGES, message_name
 from tq.protocol.messages import PROTOCOL_VERSION
 
-FILE = Path(__file__).parents[3] / "docs" / "protocol.json"
+FILE = Path(__file__).parents[3] / "docs" / "internals" / "protocol.json"
 PAGE = FILE.with_suffix(".md")
 EXAMPLE_CHARS_MAX = 1_000
 

@@ -1,4 +1,4 @@
-"""Regenerate the state diagram in docs/guarantees.md from the transition table. ``make pages`` runs this module."""
+"""Regenerate the state diagram in the lifecycle page from the transition table. ``make pages`` runs this module."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from tq.model.enums import State
 from tq.statemachine.tasks.task import TRANSITIONS
 
-PAGE = Path(__file__).parents[3] / "docs" / "guarantees.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "lifecycle.md"
 BEGIN = "<!-- drawn by tests/tools/docs/state_diagram.py -->\n"
 END = "<!-- end of the drawing -->\n"
 

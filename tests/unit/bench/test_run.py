@@ -128,7 +128,7 @@ def test_failed_process_is_reported_with_its_log(capsys: pytest.CaptureFixture[s
 
 
 def test_performance_page_has_the_markers() -> None:
-    page = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
+    page = Path(__file__).resolve().parents[3] / "docs" / "reference" / "performance.md"
     assert all(report.has_markers(page, scenario=own) for own in ("", "features", "steady"))
     assert all(report.has_markers(page, 3, own) for own in ("", "steady", *run.ON_REQUEST_ONLY))
 

@@ -15,13 +15,11 @@ from tq.bench.scenarios import FULL, QUICK, SCENARIOS, sum_rates
 from tq.bench.testbed import LoadResult
 from tq.system import RealClock
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "internals" / "benchmarks.md"
 
 
 def test_every_scenario_is_documented() -> None:
-    rows = re.findall(
-        r"^\| (?!Scenario )(\w.*?) \|", PAGE.read_text("utf-8").partition("## Running the benchmarks")[2], re.M
-    )
+    rows = re.findall(r"^\| (?!Scenario )(\w.*?) \|", PAGE.read_text("utf-8"), re.M)
     assert {*SCENARIOS, "S8", "worker"} == {name for row in rows for name in row.split(", ")}
 
 

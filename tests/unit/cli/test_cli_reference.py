@@ -16,7 +16,7 @@ from tq.cli.main import new_app
 COMMANDS = list(cli_reference.commands())
 HELP_COLUMNS = 78
 """Typer wraps longer lines on an 80-column terminal."""
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs" / "reference"
 
 
 @pytest.mark.parametrize("name", ["cli.md", "configuration.md"])

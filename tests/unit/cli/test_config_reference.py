@@ -100,13 +100,13 @@ def test_undescribed_validator_is_an_error() -> None:
 
 
 def test_generated_part_lies_between_the_manual_parts() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
     assert page.index("**Precedence.**") < page.index(config_reference.BEGIN)
     assert page.index(config_reference.END) < page.index("## Health and metrics")
 
 
 def test_example_configuration_is_valid(tmp_path: Path) -> None:
-    page = Path(__file__).parents[3] / "docs" / "configuration.md"
+    page = Path(__file__).parents[3] / "docs" / "reference" / "configuration.md"
     (example,) = re.findall(r"^```toml\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     file = tmp_path / "n1.toml"
     file.write_text(example, encoding="utf-8")

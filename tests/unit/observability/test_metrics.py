@@ -1,4 +1,4 @@
-"""Prometheus metrics of a broker on a simulated disk and clock, and their list in docs/configuration.md."""
+"""Prometheus metrics of a broker on a simulated disk and clock, and their list in docs/reference/configuration.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.apply import encode_entry
 from tq.store.memory import MemoryStore
 
-PAGE = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text()
 PEER_STATS = {"reachable": True, "reason": None, "waiting_bytes": 7, "dropped": 2, "refused": None}
 SESSION = b"session".ljust(16, b"-")
 

@@ -1,4 +1,4 @@
-"""The formula for the store's size, and its agreement with docs/sizing.md."""
+"""The formula for the store's size, and its agreement with docs/operations/sizing.md."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from tq.observability import sizing
 from tq.observability.sizing import Retention, StoreSize, Traffic, estimate_store_size
 
-GUIDE = Path(__file__).parents[3] / "docs" / "sizing.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "operations" / "sizing.md"
 
 
 @pytest.mark.parametrize(

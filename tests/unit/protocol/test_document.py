@@ -1,4 +1,4 @@
-"""Tests that the examples, layouts, codes, options and limits in docs/protocol.md match the code."""
+"""Tests that the examples, layouts, codes, options and limits in docs/internals/protocol.md match the code."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tq.protocol.messages import Message
 from tq.statemachine.queues.queue_settings import CHECKS, FORMAT_3_SETTINGS, QueueSettings
 from tq.statemachine.views.task_view import TASK_FIELDS
 
-DOCUMENT = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
+DOCUMENT = (Path(__file__).parents[3] / "docs" / "internals" / "protocol.md").read_text()
 FLAT = " ".join(DOCUMENT.split())
 BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL)
 
@@ -193,7 +193,7 @@ def test_limits_match_code(row: str, value: int) -> None:
 
 
 def test_vectors_match_code() -> None:
-    """docs/protocol.json, for clients in other languages."""
+    """docs/internals/protocol.json, for clients in other languages."""
     assert protocol_vectors.FILE.read_text("utf-8") == protocol_vectors.text(), (
         "run python -m tests.tools.docs.protocol_vectors"
     )

@@ -1,4 +1,4 @@
-"""docs/guarantees.md agrees with the state machine."""
+"""docs/reference/lifecycle.md agrees with the state machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.model.enums import Reason
 from tq.statemachine.attempts.history import STALE_ROWS_MAX
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGE = (DOCS / "guarantees.md").read_text()
+PAGE = (DOCS / "reference" / "lifecycle.md").read_text()
 
 
 def test_diagram_matches_transitions() -> None:

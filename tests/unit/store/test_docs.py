@@ -1,4 +1,4 @@
-"""Tests that the limits in docs/raft.md match the code and that keys.py documents every table."""
+"""Tests that the limits in docs/internals/raft.md match the code and that keys.py documents every table."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.limits import MIB
 from tq.store import keys, store
 from tq.store.tables import Table
 
-PAGE = (Path(__file__).parents[3] / "docs" / "raft.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "raft.md").read_text("utf-8")
 ROW = re.compile(r"^\| ([A-Z]+) +\| .+ \|$", re.MULTILINE)
 
 

@@ -1,4 +1,4 @@
-"""Load the example modules in docs/workers.md and docs/worker-reference.md, and run their tasks."""
+"""Load the example modules in the pages about workers, and run their tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from tq.worker.middleware import validate_middleware
 from tq.worker.resources import create_resources, plan_resources
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGES = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("workers.md", "worker-reference.md"))
+PAGES = "".join(
+    (DOCS / name).read_text(encoding="utf-8")
+    for name in ("guides/workers.md", "reference/workers.md", "durable/task-output.md")
+)
 MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGES, re.MULTILINE | re.DOTALL))
 
 
@@ -46,7 +49,7 @@ def test_each_module_can_be_loaded_by_a_worker(name: str, folder: Path) -> None:
 
 
 def test_all_example_modules_are_found() -> None:
-    assert set(MODULES) == {"reports", "imports", "shop", "traced", "raw"}
+    assert set(MODULES) == {"reports", "imports", "shop", "traced", "raw", "checkouts", "stories"}
 
 
 def test_basic_tasks_return_their_results(folder: Path) -> None:

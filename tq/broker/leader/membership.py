@@ -1,6 +1,6 @@
 """The leader's handling of requests to add and remove nodes. Every request is idempotent.
 
-docs/deployment.md describes the operator's procedure. ``raft/membership/changes.py`` and
+docs/operations/membership.md describes the operator's procedure. ``raft/membership/changes.py`` and
 ``raft/membership/reconciler.py`` describe the log entries and why they are safe.
 """
 

@@ -1,7 +1,7 @@
 """The leader's handling of a member that returns with a new data directory.
 
-docs/backup.md describes the operator's procedure. ``raft/membership/changes.py`` describes the log entries and why they
-are safe.
+docs/operations/failures.md describes the operator's procedure. ``raft/membership/changes.py`` describes the log entries
+and why they are safe.
 
 The requester gets its response when the entry that admits the directory is committed. Requests are idempotent: a
 directory that is already admitted produces the same response again.

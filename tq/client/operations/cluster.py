@@ -161,7 +161,7 @@ class ClusterOperations(BaseOperations):
     ) -> Operation[dict[str, Any]]:
         """Let a node that has lost its data rejoin the cluster with a new data directory. The node must be stopped.
 
-        This is a low-level step of node recovery. See docs/backup.md.
+        This is a low-level step of node recovery. See docs/operations/failures.md.
 
         Args:
             node: The node ID.

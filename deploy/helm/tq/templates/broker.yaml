@@ -118,4 +118,4 @@ spec:
         {{- with $broker.storage.className }}
         storageClassName: {{ . | quote }}
         {{- end }}
-        resources: {requests: {storage: {{ $broker.storage.size }}}} # see docs/sizing.md
+        resources: {requests: {storage: {{ $broker.storage.size }}}} # see docs/operations/sizing.md

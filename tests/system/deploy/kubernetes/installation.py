@@ -1,4 +1,4 @@
-"""A Kubernetes namespace and a working directory, in which a test follows docs/kubernetes.md."""
+"""A Kubernetes namespace and a working directory, in which a test follows docs/operations/kubernetes.md."""
 
 from __future__ import annotations
 

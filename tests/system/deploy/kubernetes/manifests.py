@@ -54,7 +54,7 @@ def header(name: str, body: str) -> str:
     checksum = hashlib.sha256(b"".join([*(path.read_bytes() for path in sources), body.encode()])).hexdigest()[:16]
     return (
         f"# {FILES[name][0]}\n"
-        "# Replace each `image` with your own, and follow docs/kubernetes.md.\n"
+        "# Replace each `image` with your own, and follow docs/operations/kubernetes.md.\n"
         f"# Generated from deploy/helm/tq by `make manifests` (checksum {checksum}).\n"
     )
 

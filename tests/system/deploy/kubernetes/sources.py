@@ -10,8 +10,10 @@ ROOT = Path(__file__).parents[4]
 
 
 def documented(heading: str) -> list[tuple[str, str]]:
-    """Return the code blocks in a section of docs/kubernetes.md, as ``(language, text)``."""
-    section = (ROOT / "docs" / "kubernetes.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    """Return the code blocks in a section of docs/operations/kubernetes.md, as ``(language, text)``."""
+    section = (
+        (ROOT / "docs" / "operations" / "kubernetes.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    )
     return re.findall(r"^```(\w+)\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 

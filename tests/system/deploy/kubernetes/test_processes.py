@@ -1,4 +1,4 @@
-"""Follows docs/kubernetes.md with every container as a real process, so that a wrong flag or path fails."""
+"""Follows docs/operations/kubernetes.md with every container as a real process, so that a wrong flag or path fails."""
 
 from __future__ import annotations
 

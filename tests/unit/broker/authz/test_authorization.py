@@ -18,7 +18,7 @@ from tq.errors import PermissionDenied, from_wire
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, message_name
 
-PAGE = (Path(__file__).parents[4] / "docs" / "protocol.md").read_text()
+PAGE = (Path(__file__).parents[4] / "docs" / "internals" / "protocol.md").read_text()
 
 
 def of_the_page() -> dict[str, Permission]:

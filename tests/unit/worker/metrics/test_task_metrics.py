@@ -114,7 +114,7 @@ def test_connected_gauge_follows_the_connection() -> None:
 
 
 def test_documentation_lists_exactly_the_metrics() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "monitoring.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "operations" / "monitoring.md").read_text()
     names = [family.name + "_total" * (family.type == "counter") for family in Rig().metrics.collect()]
     assert re.findall(r"^\| `(tq_worker_\w+)` \|", page, re.MULTILINE) == names
     outcomes = {*task_metrics.OUTCOME_BY_KIND.values(), *task_metrics.OUTCOME_BY_STOP_REASON.values()}
