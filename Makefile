@@ -18,13 +18,13 @@ HOSTS ?=
 RETRY ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
-FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/test_readme.py tests/integration/cluster/test_app.py
-FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
+FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/manual/test_readme.py tests/integration/cluster/tasks/test_app.py
+FAILOVER_TEST := tests/integration/cluster/replication/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
 SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
-	$(addprefix tests/integration/cluster/,test_app.py test_durable_execution.py test_timeout_stress.py test_worker.py \
-		test_worker_lifecycle.py) --ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
+	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
+		workers/test_worker.py workers/test_worker_lifecycle.py) --ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 # Hypothesis adds its marker to every property test.

@@ -15,7 +15,7 @@ from tests.support.completeness import CompletenessCheck
 from tq.bench import processes
 
 FIRST_MODULES = (
-    "tests/integration/cluster/test_torture.py",
+    "tests/integration/cluster/tools/test_torture.py",
     "tests/simulation/cluster/test_cluster_random.py",
     "tests/simulation/statemachine/test_model.py",
 )

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from tests.integration.cluster.processes import ROOT, eventually, tq
-from tests.integration.cluster.test_restore import config_of
+from tests.integration.cluster.replication.test_restore import config_of
 from tests.integration.upgrade import hooked_echo, released
 from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
 from tq import Client

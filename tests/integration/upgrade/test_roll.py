@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from tests.integration.cluster.processes import Sandbox, eventually
-from tests.integration.cluster.test_membership import add, nodes_of
+from tests.integration.cluster.replication.test_membership import add, nodes_of
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster

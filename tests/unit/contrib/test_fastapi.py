@@ -1,4 +1,4 @@
-"""The lifespan and error responses, without a broker. ``tests/integration/cluster/test_fastapi.py`` uses one."""
+"""The lifespan and error responses, without a broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which errors are reported to Sentry. ``tests/integration/cluster/test_sentry.py`` tests their delivery."""
+"""Which errors are reported to Sentry. ``tests/integration/cluster/telemetry/test_sentry.py`` tests their delivery."""
 
 from __future__ import annotations
 

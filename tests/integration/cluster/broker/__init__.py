@@ -1,0 +1,1 @@
+"""One real broker and its clients."""

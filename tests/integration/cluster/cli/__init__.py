@@ -1,0 +1,1 @@
+"""The ``tq`` command, and its installation on each platform."""

@@ -1,0 +1,1 @@
+"""Celery, Django and FastAPI on real brokers."""

@@ -1,0 +1,1 @@
+"""Failover, membership changes and recovery with several real brokers."""

@@ -1,0 +1,1 @@
+"""TLS, API keys, logins and permissions."""

@@ -1,0 +1,1 @@
+"""Task features on real brokers and workers."""

@@ -1,0 +1,1 @@
+"""Sentry and OpenTelemetry with real workers."""

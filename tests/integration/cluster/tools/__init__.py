@@ -1,0 +1,1 @@
+"""The demo, the benchmarks and the fault injection tools."""

@@ -1,0 +1,1 @@
+"""The HTTP API, the gRPC API and the web UI."""
