@@ -8,7 +8,9 @@ import tomllib
 from tests.tools.release import ROOT, refusal
 from tq.broker.offline import backup_file
 from tq.protocol.messages import PROTOCOL_VERSION
-from tq.statemachine import commands
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.store.store import STORE_FORMAT
 
 CHANGELOG = "# Changelog\n\n## 0.3.0 - unreleased\n\n## 0.2.0 - 2026-12-22\n"
@@ -32,4 +34,4 @@ def test_changelog_matches_the_version_and_formats() -> None:
     assert [release for release, _formats in rows] == headings
     release, formats = rows[0]
     assert release == version
-    assert [*map(int, formats.split("|"))] == [commands.FORMAT, STORE_FORMAT, backup_file.FORMAT, PROTOCOL_VERSION]
+    assert [*map(int, formats.split("|"))] == [FORMAT, STORE_FORMAT, backup_file.FORMAT, PROTOCOL_VERSION]

@@ -1,4 +1,4 @@
-"""Access rules. Each request in ``messages.py`` declares one, and ``tq/broker/authz/authorization.py`` enforces it.
+"""Access rules. Each request in ``messages/`` declares one, and ``tq/broker/authz/authorization.py`` enforces it.
 
 An API key that is restricted to some queues cannot see any others. A rule covers only the queues that a request names.
 Tasks, groups, bulk operations and schedules are named by ID, and handlers report hidden ones as missing

@@ -1,6 +1,6 @@
 """The field types of protocol messages, and their validators.
 
-A *field type* takes a field's name and returns the function that checks its value. ``messages.py`` annotates each field
+A *field type* takes a field's name and returns the function that checks its value. ``messages/`` annotates each field
 with one. The checks are built at import, so validating a message takes only a few small calls.
 
 A wrong CBOR type raises ProtocolError, because the peer's encoder is broken and nothing else from it can be trusted. A

@@ -15,7 +15,10 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.random import SeededRandom
-from tq.statemachine.commands import RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    COMPACT_TOMBSTONES_FORMAT,
+)
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.views import queries
 from tq.store import keys
@@ -42,7 +45,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
     broker = cluster.broker(cluster.elect())
     txn = broker.txn
     # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
-    may_lack_queues = broker.replica.machine.format < RETENTION_FORMAT
+    may_lack_queues = broker.replica.machine.format < COMPACT_TOMBSTONES_FORMAT
     expected = {id: known for id in ids if (known := _read(txn, id)) is not None}
     remembered_until_ms = queries.log_time_ms(txn) + WINDOW_MS
     retention = RETENTIONS[random.below(len(RETENTIONS))]

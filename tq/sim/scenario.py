@@ -51,7 +51,10 @@ from tq.sim.workload.shared import UNFINISHED_STATES, WAIT_MS_MAX, AnyNode, Work
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.values import ValueReader, ValueWriter
 from tq.sim.workload.worker import Worker
-from tq.statemachine.commands import RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    SIGNAL_START_FORMAT,
+)
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.digest import state_digest
@@ -305,7 +308,7 @@ class Scenario:
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_accounts(
-                self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, RETENTION_FORMAT)
+                self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT)
             ),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests, checkers),

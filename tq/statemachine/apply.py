@@ -45,6 +45,9 @@ from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
+from tq.statemachine.log_formats import (
+    SMALL_SLICES_FORMAT,
+)
 from tq.statemachine.queues import interning_gc, update_settings
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
@@ -275,7 +278,7 @@ def _apply_command(ctx: ApplyContext, array: Any, format_: int) -> object:
     command = decode(array, format_)
     if isinstance(command, TqError):
         return command
-    if not command.is_cleanup or ctx.state_format < c.RETENTION_FORMAT:
+    if not command.is_cleanup or ctx.state_format < SMALL_SLICES_FORMAT:
         return _HANDLERS[command.__class__](ctx, command)
     # Cleanup can spend a whole read budget in every entry. It has its own, so that it cannot starve timers and
     # workflows, or make a client's small request fail with Backpressure.

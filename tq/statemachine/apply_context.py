@@ -12,12 +12,14 @@ from tq.model.task_spec import Spec, parse
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
-from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits.key_limit_record import Limit
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
+from tq.statemachine.log_formats import (
+    SMALL_SLICES_FORMAT,
+)
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
@@ -175,8 +177,8 @@ class ApplyContext:
             self.format = entry_format
 
     def add_cost(self, size: int) -> None:
-        """Add work to ``read_bytes`` that formats before RETENTION_FORMAT did not count, and therefore never can."""
-        if self.state_format >= RETENTION_FORMAT:
+        """Add work to ``read_bytes`` that formats before SMALL_SLICES_FORMAT did not count, and therefore never can."""
+        if self.state_format >= SMALL_SLICES_FORMAT:
             self.read_bytes += size
 
     def load_spec(self, id: bytes) -> Spec:
@@ -195,5 +197,5 @@ class ApplyContext:
     def is_read_budget_spent(self) -> bool:
         """Whether this entry has read so much that work on many tasks must stop and continue in a later entry."""
         return self.read_bytes >= limits.ENTRY_READ_BYTES_MAX or (
-            self.read_bytes >= limits.SLICE_BYTES_MAX and self.state_format >= RETENTION_FORMAT
+            self.read_bytes >= limits.SLICE_BYTES_MAX and self.state_format >= SMALL_SLICES_FORMAT
         )

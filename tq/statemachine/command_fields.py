@@ -1,6 +1,6 @@
 """The field types of log commands, each with its validator and its error text.
 
-``commands.py`` annotates its fields with the types at the end of this module, and ``decode.py`` reads the annotations
+``commands/`` annotates its fields with the types at the end of this module, and ``decode.py`` reads the annotations
 once, at import. All checks compare exact classes, so ``True`` is not accepted as an integer.
 """
 

@@ -27,7 +27,12 @@ from tq.model.positions import (
 from tq.statemachine import command_fields as f
 from tq.statemachine import commands
 from tq.statemachine.attempts.error_text import pack_error
-from tq.statemachine.commands import FORMAT, FORMAT_BY_FAIL_LENGTH, Command, JobStart, NotesChange, Report
+from tq.statemachine.commands import FORMAT_BY_FAIL_LENGTH, Command, JobStart, NotesChange, Report
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    FORMAT,
+    LIMITS_FORMAT,
+)
 
 
 def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
@@ -130,7 +135,7 @@ def _read_field_checks(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ..
     return tuple([(field.name, *hints[field.name].__metadata__) for field in attrs.fields(cls)])
 
 
-_CHECKS: Final = {cls: _read_field_checks(cls) for cls in commands.COMMANDS}
+_CHECKS: Final = {cls: _read_field_checks(cls) for cls in commands.COMMANDS.values()}
 _COMMANDS_BY_FORMAT: Final = {
     format_: {int(cls.OP): cls for cls in _CHECKS if format_ >= cls.SINCE} for format_ in range(1, FORMAT + 1)
 }
@@ -176,7 +181,7 @@ def _outcome_format(outcome: Any, body: Any) -> int:
     length of its body.
     """
     if outcome == Outcome.CONTINUE or commands.is_signal_wait(outcome, body):
-        return commands.DURABLE_FORMAT
+        return DURABLE_FORMAT
     return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)
 
 
@@ -185,7 +190,7 @@ _FORMAT_BY_OUTCOME: Final[dict[object, int]] = {
     Outcome.FOLLOW: 3,
     Outcome.WAIT: 4,
     Outcome.PAUSE: 5,
-    Outcome.LIMITED: commands.LIMITS_FORMAT,
+    Outcome.LIMITED: LIMITS_FORMAT,
 }
 
 

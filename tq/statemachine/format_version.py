@@ -8,7 +8,7 @@ Invariants:
 - An entry has the lowest format that supports all its commands. Old and new versions work together as long as no new
   command is used, so a cluster can be upgraded one node at a time.
 - Improved rules for existing commands take effect with the first entry of a new format, and apply to all later entries.
-  Such code tests ``ApplyContext.state_format`` against a named constant such as WORKFLOW_RULES_FORMAT. The leader
+  Such code tests ``ApplyContext.state_format`` against the rule's constant in ``log_formats.py``. The leader
   writes that first entry when all voters support the format and a command benefits from it (``preferred_format``).
 - A command never changes its meaning, and commands from later formats do not exist in an older entry. An old log
   therefore always produces the same state.
@@ -21,7 +21,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from tq.statemachine.commands import FORMAT, Command
+from tq.statemachine.commands import Command
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn

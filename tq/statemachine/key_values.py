@@ -24,7 +24,10 @@ from typing import Any, Final
 from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import NOTE_UNCHANGED, RETENTION_FORMAT, NoteAction, NotesChange, NotesExpire
+from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, NotesExpire
+from tq.statemachine.log_formats import (
+    SMALL_SLICES_FORMAT,
+)
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -94,7 +97,7 @@ def expire(ctx: ApplyContext, command: NotesExpire) -> int:
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
     for count, (expiry_key, _) in enumerate(expired):
-        if ctx.state_format >= RETENTION_FORMAT and ctx.is_read_budget_spent:
+        if ctx.state_format >= SMALL_SLICES_FORMAT and ctx.is_read_budget_spent:
             return count
         txn.delete(Table.KEYS, expiry_key)
         _expiry_ms, key_hash = keys.unpack_key_value_expiry(expiry_key)

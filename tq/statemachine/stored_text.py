@@ -2,7 +2,7 @@
 
 These messages become part of the replicated state in three places: a task's attempt history, the saved response to a
 retry or purge, and the record of a rejected compensation. Codes and field names must never change, but sentences can.
-Before RETENTION_FORMAT, the state holds a fixed sentence instead (``tq/model/legacy_text.py``).
+Before MESSAGE_CODES_FORMAT, the state holds a fixed sentence instead (``tq/model/legacy_text.py``).
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import attrs
 
 from tq.errors import TqError
 from tq.model import legacy_text
-from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.duration_format import format_duration
+from tq.statemachine.log_formats import (
+    MESSAGE_CODES_FORMAT,
+)
 
 ErrorT = TypeVar("ErrorT", bound=TqError)
 VisibilityCheck = Callable[[bytes], bool] | None
@@ -76,7 +78,7 @@ class Message(NamedTuple):
         return error_class(self.render(), retry_after=retry_after, detail={**detail, _DETAIL_KEY: self.to_list()})
 
     def to_stored(self, state_format: int) -> Stored:
-        if state_format >= RETENTION_FORMAT:
+        if state_format >= MESSAGE_CODES_FORMAT:
             return self.to_list()
         cause = self.cause and self.cause.to_stored(state_format)
         return legacy_text.STORED_SENTENCES[self.code].format(**self.fields, cause=cause)

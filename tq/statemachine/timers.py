@@ -14,10 +14,14 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.batches import carrier
-from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Advance, Timer
+from tq.statemachine.commands import Advance, Timer
 from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
 from tq.statemachine.hooks import hook_submit
 from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.log_formats import (
+    KEYED_PROMISES_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final, to_pending
@@ -96,7 +100,7 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
     older rule therefore applies, which keeps a needed result only for the member of a group.
     """
     stop_result_ttl(ctx, task)
-    if ctx.state_format >= RETENTION_FORMAT and keyed_promises.is_keyed_task(ctx, task):
+    if ctx.state_format >= KEYED_PROMISES_FORMAT and keyed_promises.is_keyed_task(ctx, task):
         # Without its value, the promise would only make its key unusable.
         save(ctx, task)
         retention.expire_kept(ctx, [task.id])

@@ -14,7 +14,9 @@ from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
 from tq import Client
 from tq.broker.offline import read_tasks, restore
 from tq.statemachine import format_version
-from tq.statemachine.commands import RETENTION_FORMAT
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.tasks import tombstones
 from tq.system import RealClock, RealDisk, RealRandom
 
@@ -51,7 +53,7 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
         restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
     disk.unlock()
     with read_tasks.open_state(str(restored)) as txn:
-        assert format_version.load(txn) == RETENTION_FORMAT
+        assert format_version.load(txn) == FORMAT
         ids = [bytes.fromhex(id.replace("-", "")) for id in purged.values()]
         assert all(tombstones.find(txn, id) for id in ids)
         assert [tombstones.queues_of(txn, id) for id in ids] == [None, None, None, ["default"]]
@@ -63,12 +65,12 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
         env={"PYTHONPATH": str(old.code)}, capture_output=True, text=True, timeout=WAIT_S, check=False,
     )  # fmt: skip
     assert old_restore.returncode != 0
-    assert f"format {RETENTION_FORMAT}" in old_restore.stderr
+    assert f"format {FORMAT}" in old_restore.stderr
     assert [path.name for path in rejected.iterdir()] == ["lock"]
 
     del broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"]
     use_version(broker, old)
     broker.start()
     assert broker.wait(WAIT_S) != 0
-    assert f"format {RETENTION_FORMAT}" in broker.tail()
+    assert f"format {FORMAT}" in broker.tail()
     run_version(None, "upgraded again")

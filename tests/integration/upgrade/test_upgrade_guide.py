@@ -19,7 +19,9 @@ from tests.integration.upgrade.suspended import take_effects
 from tests.integration.upgrade.test_upgrade import WAIT_S, is_caught_up, read_digest, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
-from tq.statemachine.commands import FORMAT
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.store import keys, lmdb_file
 from tq.store.tables import Table
 

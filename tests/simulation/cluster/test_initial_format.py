@@ -7,7 +7,9 @@ import pytest
 from tests.simulation.cluster.test_cluster_scripts import ScriptClient, started
 from tests.simulation.cluster.test_restored_cluster import restored
 from tq.broker.cluster.format_gate import FormatGate
-from tq.statemachine.commands import FORMAT
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -8,7 +8,9 @@ from tq.broker.cluster.format_gate import FormatGate
 from tq.sim import retention
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.scenario import play
-from tq.statemachine.commands import RETENTION_FORMAT
+from tq.statemachine.log_formats import (
+    COMPACT_TOMBSTONES_FORMAT,
+)
 from tq.statemachine.tasks import tombstones
 
 SEED, DURATION_MS = 1, 3_000
@@ -19,7 +21,7 @@ def test_scenario_purges_tasks_and_expires_their_tombstones() -> None:
 
 
 def test_scenario_passes_if_the_cluster_keeps_an_older_log_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, RETENTION_FORMAT - 1])
+    monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, COMPACT_TOMBSTONES_FORMAT - 1])
     by_count = [section for section in retention.RETENTIONS if section.finished_keep_tasks == 5]
     monkeypatch.setattr(retention, "RETENTIONS", by_count)
     assert play(SEED, DURATION_MS, is_old_format=True).purged_count > 0

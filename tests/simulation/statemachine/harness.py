@@ -22,6 +22,9 @@ from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.decode import decode
 from tq.statemachine.durable import signals
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
@@ -74,7 +77,7 @@ class Harness:
     def _apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         self.index += 1
         # The first entry gives the state the newest rules. Later ones have the format that their commands declare.
-        raw = encode_entry(self.time_ms, commands, None if self.entries else c.FORMAT)
+        raw = encode_entry(self.time_ms, commands, None if self.entries else FORMAT)
         self.entries.append((self.index, raw))
         return self.machine.apply(self.index, raw)
 

@@ -20,7 +20,10 @@ from tq.model import task_spec
 from tq.model.enums import SubmitOutcome
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.statemachine.apply import StateMachine, encode_entry
-from tq.statemachine.commands import FORMAT, Claim, Purge, Report, SessionOpen, Submit
+from tq.statemachine.commands import Claim, Purge, Report, SessionOpen, Submit
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash
 from tq.statemachine.views import queries

@@ -57,6 +57,8 @@ def _content_formats(command: Any) -> Iterator[int]:
         for format_, options in TASK_OPTIONS.items():
             yield from [format_ for name in options if getattr(spec, name) is not Spec._field_defaults[name]]
     match command:
+        case c.FormatUpgrade():
+            yield 7
         case c.Audited():
             yield needed_format(decode(command.command))
         case c.Report():

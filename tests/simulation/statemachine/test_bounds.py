@@ -22,6 +22,9 @@ from tq.model.enums import Outcome, State
 from tq.statemachine import commands as c
 from tq.statemachine.apply import Settings, StateMachine, encode_entry
 from tq.statemachine.commands import Op, Timer
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
@@ -380,12 +383,12 @@ def test_apply_responds_to_any_input(commands: list[Any]) -> None:
     first = [c.SessionOpen(W1, "w", ["echo"], ["default"]), c.Submit([task(1)])]
     machine.apply(1, encode_entry(START_MS, first))
     machine.apply(3, encode_entry(START_MS, [c.Claim(W1, 0, [], 1)]))
-    applied = machine.apply(4, cbor.dumps([c.FORMAT, START_MS, commands]))
+    applied = machine.apply(4, cbor.dumps([FORMAT, START_MS, commands]))
     assert len(applied.responses) == len(commands)
 
 
 def test_unknown_command_is_rejected_by_name() -> None:
-    (unknown, empty) = StateMachine(MemoryStore().txn).apply(1, cbor.dumps([c.FORMAT, START_MS, [[99], []]])).responses
+    (unknown, empty) = StateMachine(MemoryStore().txn).apply(1, cbor.dumps([FORMAT, START_MS, [[99], []]])).responses
     assert isinstance(unknown, TqError)
     assert unknown.code == "UNSUPPORTED"
     assert isinstance(empty, InvalidRequest)

@@ -21,6 +21,9 @@ from tq.statemachine.batches import gather, halving
 from tq.statemachine.hooks import hook_submit, trigger
 from tq.statemachine.limits import charges
 from tq.statemachine.limits.named_limit import NamedLimit
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import inputs
 from tq.store.memory import MemoryStore
@@ -115,7 +118,7 @@ def run_checkers(lines):
     limits, hooks, stored = NamedLimitChecker(LIMITS), HookChecker("echo", "hook"), ValueChecker()
     checkers = (limits, BatchChecker(2), hooks, stored)
     for index, command in enumerate(commands(lines, reader), 1):
-        applied = machine.apply(index, encode_entry(START_MS, [command], c.FORMAT))
+        applied = machine.apply(index, encode_entry(START_MS, [command], FORMAT))
         reader.record_grants(applied.granted)
         violations += [
             one for checker in checkers for one in checker.check_entry([command], applied, machine, store.txn)

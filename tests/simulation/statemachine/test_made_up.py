@@ -13,7 +13,9 @@ import pytest
 
 import tq
 from tests.simulation.statemachine import made_up
-from tq.statemachine.commands import FORMAT
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 
 ADDED = {
     "model/task_options.py": [
@@ -26,7 +28,7 @@ ADDED = {
         ("    rate: str | None = None\n", "    made_up: str | None = None\n"),
         ("    members: dict[str, int] | None = None\n", "    made_up: str | None = None\n"),
     ],
-    "statemachine/commands.py": [(f"FORMAT = {FORMAT}\n", f"FORMAT = {FORMAT + 1}\n")],
+    "statemachine/log_formats.py": [(f"FORMAT = {FORMAT}\n", f"FORMAT = {FORMAT + 1}\n")],
 }
 """The patches for each file, as (anchor, text to insert after it) pairs."""
 

@@ -62,6 +62,6 @@ MUTANTS = (
     ),
     _state(
         "a group does not declare the format of its tasks",
-        ("commands.py", "max(self.SINCE, format_of(self.specs), ", "max(self.SINCE, "),
+        ("commands/tasks.py", "max(self.SINCE, format_of(self.specs), ", "max(self.SINCE, "),
     ),
 )

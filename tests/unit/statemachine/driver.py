@@ -8,6 +8,9 @@ from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
@@ -29,7 +32,7 @@ class Driver:
     that was upgraded.
     """
 
-    def __init__(self, settings: Settings = Settings(), format_: int | None = c.FORMAT) -> None:  # noqa: B008  # frozen
+    def __init__(self, settings: Settings = Settings(), format_: int | None = FORMAT) -> None:  # noqa: B008  # frozen
         self.settings = settings
         self.format = format_
         self.store = MemoryStore()

@@ -13,8 +13,11 @@ from tq import limits
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
 from tq.statemachine import commands as c
-from tq.statemachine.commands import FORMAT, Command, Op
+from tq.statemachine.commands import Command, Op
 from tq.statemachine.decode import decode, encode
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 
 OPERATION = b"operation-------"
 SECRET: list[object] = ["sha256", bytes(32)]

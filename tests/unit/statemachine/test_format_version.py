@@ -11,10 +11,15 @@ from tq.errors import InvalidRequest, Unsupported
 from tq.model import cbor, task_spec
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
-from tq.statemachine import format_version
+from tq.statemachine import format_version, log_formats
 from tq.statemachine.apply import StateMachine, encode_entry
-from tq.statemachine.commands import FORMAT
 from tq.statemachine.decode import encode
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    FORMAT,
+    SCHEDULED_OPTIONS_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.views.filters import Filter
 from tq.store import keys
 from tq.store.tables import Table
@@ -36,7 +41,8 @@ def test_entry_uses_lowest_sufficient_format() -> None:
 
 def test_every_format_adds_a_command_option_or_rule() -> None:
     assert (c.QueueSet.SINCE, c.Checkpoint.SINCE, c.NamesForget.SINCE) == (2, 2, 3)
-    assert max([*(cls.SINCE for cls in c.Command.__subclasses__()), *task_spec.PREFERRED_FORMAT.values()]) == FORMAT
+    rules = [format_ for name, format_ in vars(log_formats).items() if name.endswith("_FORMAT")]
+    assert max([*(cls.SINCE for cls in c.COMMANDS.values()), *task_spec.PREFERRED_FORMAT.values(), *rules]) == FORMAT
 
 
 def test_workflow_commands_require_workflow_format() -> None:
@@ -51,9 +57,9 @@ def test_workflow_commands_require_workflow_format() -> None:
         for more in ([], [True])
     )
     for command, minimum_format, expected in (
-        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES_FORMAT), (delegation, 3, c.WORKFLOW_RULES_FORMAT),
+        (plain, 1, 1), (keyed, 3, 3), (chained, 3, WORKFLOW_RULES_FORMAT), (delegation, 3, WORKFLOW_RULES_FORMAT),
         (failed, 1, 1), (unmet, 4, 4),
-        (c.SubmitGroups([], []), 3, c.WORKFLOW_RULES_FORMAT), (c.Retry(id_of(1), []), 1, 1),
+        (c.SubmitGroups([], []), 3, WORKFLOW_RULES_FORMAT), (c.Retry(id_of(1), []), 1, 1),
     ):  # fmt: skip
         assert (format_version.required_format([command]), format_version.preferred_format([command])) == (
             minimum_format,
@@ -141,11 +147,11 @@ def test_commands_declare_the_format_of_the_tasks_and_commands_that_they_contain
     assert c.CronSet(id_of(1), "n", {"task": 1}, "ana").format == 3
 
 
-@pytest.mark.parametrize(("state_format", "task_count"), [(c.DURABLE_FORMAT, 0), (c.RETENTION_FORMAT, 1)])
+@pytest.mark.parametrize(("state_format", "task_count"), [(DURABLE_FORMAT, 0), (SCHEDULED_OPTIONS_FORMAT, 1)])
 def test_schedule_submits_a_task_whose_options_are_newer_than_the_entry(state_format: int, task_count: int) -> None:
     d = Driver(format_=None)
     task = task_spec.encode(task_spec.Spec(bytes(16), "t", b"", undo_after_ms=0))
-    d.execute(c.FormatUpgrade() if state_format == c.RETENTION_FORMAT else c.FormatRaise())
+    d.execute(c.FormatUpgrade() if state_format == SCHEDULED_OPTIONS_FORMAT else c.FormatRaise())
     d.execute(c.CronSet(id_of(1), "n", {"expression": "@daily", "task": task}, "ana"))
     d.execute(c.CronRun(id_of(2), "n"))
     assert d.txn.count(Table.TASKS) == task_count

@@ -17,6 +17,11 @@ from tq.statemachine import commands as c
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    LIMITS_FORMAT,
+    MESSAGE_CODES_FORMAT,
+)
 from tq.statemachine.views import failures, queries
 from tq.store.tables import Table
 
@@ -45,14 +50,14 @@ def example(template):
     return template(cause, **{name: FIELDS[name] for name in names - {"cause"}})
 
 
-@pytest.fixture(params=[c.DURABLE_FORMAT, c.RETENTION_FORMAT])
+@pytest.fixture(params=[DURABLE_FORMAT, MESSAGE_CODES_FORMAT])
 def driver(request):
     return Driver(format_=request.param)
 
 
 def assert_stored(driver, table, message):
     """Older formats store the fixed sentence, and newer ones only the code and fields."""
-    is_legacy = format_version.load(driver.txn) < c.RETENTION_FORMAT
+    is_legacy = format_version.load(driver.txn) < MESSAGE_CODES_FORMAT
     sentence = legacy_text.STORED_SENTENCES[message.code].format(**message.fields)
     assert (sentence.encode() in stored_bytes(driver, table)) == is_legacy
     assert (cbor.dumps([message.code, message.fields]) in stored_bytes(driver, table)) != is_legacy
@@ -68,9 +73,9 @@ def test_displayed_wording_of_stored_messages(snapshot: Any) -> None:
     assert {name: example(template).render() for name, template in TEMPLATES.items()} == snapshot
 
 
-@pytest.mark.parametrize("state_format", [c.DURABLE_FORMAT, c.RETENTION_FORMAT])
+@pytest.mark.parametrize("state_format", [DURABLE_FORMAT, MESSAGE_CODES_FORMAT])
 def test_stored_messages_decode_to_their_fields_and_hide_references(state_format) -> None:
-    newer = {stored_text.INVALID_LIMITS, stored_text.BATCH_LOST} if state_format < c.LIMITS_FORMAT else set()
+    newer = {stored_text.INVALID_LIMITS, stored_text.BATCH_LOST} if state_format < LIMITS_FORMAT else set()
     for template in set(TEMPLATES.values()) - {stored_text.TIMED_OUT} - newer:
         message = example(template)
         stored = cbor.loads(cbor.dumps(message.to_stored(state_format)))

@@ -17,8 +17,11 @@ from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.model.chart_data import NodeHistory
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_STATUS
-from tq.statemachine.commands import MEMBERSHIP_FORMAT, KeyCreate
+from tq.statemachine.commands import KeyCreate
 from tq.statemachine.format_version import load
+from tq.statemachine.log_formats import (
+    MEMBERSHIP_FORMAT,
+)
 
 
 class RemoteNodes:

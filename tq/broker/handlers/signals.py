@@ -21,6 +21,9 @@ from tq.model.task_spec import Spec
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.durable import mailbox, signals
+from tq.statemachine.log_formats import (
+    SIGNALS_FORMAT,
+)
 from tq.statemachine.views import queries
 
 
@@ -159,6 +162,6 @@ class SignalHandlers:
           signal is visible once the empty entry has been applied.
         """
         machine = self._replica.machine
-        if machine.format < commands.DURABLE_FORMAT:
+        if machine.format < SIGNALS_FORMAT:
             return True
         return until_ms is not None and machine.time_ms < until_ms <= self._replica.log_time.now_ms()

@@ -38,14 +38,14 @@ from tq.model.status import (
 )
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
-from tq.statemachine.commands import (
+from tq.statemachine.commands import Remember
+from tq.statemachine.log_formats import (
     BATCHES_FORMAT,
     DURABLE_FORMAT,
+    FAILURE_FACTS_FORMAT,
     HOOKS_FORMAT,
     LIMITS_FORMAT,
-    RETENTION_FORMAT,
     VALUES_FORMAT,
-    Remember,
 )
 from tq.version import VERSION
 
@@ -132,7 +132,7 @@ class StatusReporter:
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.
-        if self._remote_nodes.format_gate.is_in_use(RETENTION_FORMAT):
+        if self._remote_nodes.format_gate.is_in_use(FAILURE_FACTS_FORMAT):
             features.append(failure_facts.FEATURE)
         return features
 

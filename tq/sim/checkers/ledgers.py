@@ -107,8 +107,8 @@ def check_accounts(
 ) -> Iterator[Violation]:
     """Yield all violations.
 
-    ``upgrade_index`` is the log index from which the cluster used RETENTION_FORMAT. Older formats leave a signal unread
-    if another task has the key.
+    ``upgrade_index`` is the log index from which the cluster used SIGNAL_START_FORMAT. Older formats leave a signal
+    unread if another task has the key.
     """
     # A retry ignores unique keys, so two tasks may then hold one key and receive its signals independently.
     shared_keys = {history.keys[one.id] for one in history.interventions if one.is_retry}

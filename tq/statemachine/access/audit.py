@@ -71,7 +71,7 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
 def describe(command: c.Auditable) -> c.AuditRecord:
     """Return the action name and the details that the audit log records for a command."""
     action, details = command.audit_record()
-    if isinstance(command, c.JobStart):  # Filters depend on ``commands.py``, so the command cannot parse its own.
+    if isinstance(command, c.JobStart):  # Filters depend on ``commands/``, so the command cannot parse its own.
         details |= _describe_filter(command.filter)
     return action, details
 

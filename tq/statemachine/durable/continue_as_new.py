@@ -24,8 +24,10 @@ from tq.model.task_spec import encode, parse
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, history
-from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.durable import earlier_runs, references, step_copy, step_log, suspend
+from tq.statemachine.log_formats import (
+    RUN_REFERENCES_FORMAT,
+)
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task
@@ -96,7 +98,7 @@ def _forget_run(ctx: ApplyContext, task: Task) -> None:
     # These rows list the results that the run received, from its parents and from a task that it delegated to.
     ctx.txn.delete_many(Table.KEYS, [keys.inputs(task.id), keys.followed(task.id)])
     suspend.clear(ctx, task)
-    if ctx.state_format >= RETENTION_FORMAT:
+    if ctx.state_format >= RUN_REFERENCES_FORMAT:
         earlier_runs.begin_run(ctx, task, step_log.read_last_record(ctx.txn, task))
     else:
         references.close_promises(ctx, task)

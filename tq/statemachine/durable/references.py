@@ -1,7 +1,7 @@
 """Tracks the tasks and promises that a step history refers to, so that they live as long as a replay may read them.
 
-From DURABLE_FORMAT on, each record of a submission or a wait adds a *reference*. A referenced item is retained with the
-task that refers to it (``workflows/retention_refs.py``), whether or not that task was ever suspended on it.
+From REFERENCES_FORMAT on, each record of a submission or a wait adds a *reference*. A referenced item is retained with
+the task that refers to it (``workflows/retention_refs.py``), whether or not that task was ever suspended on it.
 
 A promise is *owned* if its ``kept_for`` option names the task that refers to it. Workers set that option on promises
 without a key, which no other task can request. An owned promise that is still open is cancelled when its task
@@ -29,8 +29,12 @@ from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.durable import record_ids
+from tq.statemachine.log_formats import (
+    REFERENCES_FORMAT,
+    RUN_REFERENCES_FORMAT,
+)
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -55,7 +59,7 @@ class Stamp(NamedTuple):
     """A point in the life of a task that continues as new.
 
     Attributes:
-        run: How often the task has continued, counting from RETENTION_FORMAT on.
+        run: How often the task has continued, counting from RUN_REFERENCES_FORMAT on.
         keyed_count: How many items with a keyed promise the task has referred to since it first continued.
     """
 
@@ -88,7 +92,7 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     - REFERENCED is for any other item, and only delays its automatic purge.
     """
     # Older log formats store no such rows, and their entries must still produce the same state.
-    if ctx.state_format < DURABLE_FORMAT:
+    if ctx.state_format < REFERENCES_FORMAT:
         return
     for id in record_ids.read_ids(record, ctx.state_format):
         # Skip the task itself, and items that do not exist.
@@ -105,7 +109,7 @@ def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
 
     A record references only part of a large batch. The rest would be kept however often that task continues as new.
     """
-    if spec.kept_for is None or ctx.state_format < RETENTION_FORMAT:
+    if spec.kept_for is None or ctx.state_format < RUN_REFERENCES_FORMAT:
         return
     raw = ctx.txn.get(Table.TASKS, spec.kept_for) if spec.promise or _is_child(spec.kept_for, spec.id) else None
     if raw is not None and t.state_of(raw) is State.RUNNING:
@@ -189,7 +193,7 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
     # Older log formats do not track which promises a task owns.
-    if ctx.state_format < DURABLE_FORMAT:
+    if ctx.state_format < REFERENCES_FORMAT:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
     ctx.txn.put_many(Table.KEYS, [(keys.owned_promise(task.id, id), _CLOSED) for id in open_ids])
@@ -222,10 +226,10 @@ def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
 def delete(ctx: ApplyContext, task: Task) -> None:
     """Stop retaining the items that a task refers to, because it is being purged.
 
-    A purged task's rows retain nothing, so a timer can delete most of them later. Before RETENTION_FORMAT, all are
+    A purged task's rows retain nothing, so a timer can delete most of them later. Before RUN_REFERENCES_FORMAT, all are
     deleted immediately, and continue-as-new deletes them too.
     """
-    if ctx.state_format < RETENTION_FORMAT:
+    if ctx.state_format < RUN_REFERENCES_FORMAT:
         _delete_rows(ctx, task.id, None)
     else:
         ctx.txn.delete_many(Table.KEYS, [keys.current_run(task.id), keys.sweep(task.id)])

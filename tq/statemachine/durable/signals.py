@@ -22,9 +22,13 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, SubmitOutcome
 from tq.model.task_spec import UNIQUE_PENDING, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Op, Signal, Submit
+from tq.statemachine.commands import Op, Signal, Submit
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.mailbox import Message
+from tq.statemachine.log_formats import (
+    SIGNAL_START_FORMAT,
+    SIGNALS_FORMAT,
+)
 from tq.statemachine.tasks import retry_purge, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
@@ -64,7 +68,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     task: Task | TqError
     if id is not None:
         task = load(ctx, id) or task_not_found(ctx.txn, id)
-    elif spec is not None and command.queue not in ("", spec.queue) and ctx.state_format >= RETENTION_FORMAT:
+    elif spec is not None and command.queue not in ("", spec.queue) and ctx.state_format >= SIGNAL_START_FORMAT:
         task = _receiver_changed_error()  # Older formats submit the task before they reject the signal.
     else:
         task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
@@ -142,15 +146,15 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     """
     # Such signals are addressed by unique key, so a task without that key has none. Neither does a cluster whose log
     # format predates signals. The holder of a key with a fixed time gets the second flag from ``_deliver``.
-    key_flags = t.HAS_UNIQUE | (t.HAS_EXTENDED_OPTIONS if ctx.state_format >= RETENTION_FORMAT else 0)
-    if not task.flags & key_flags or ctx.state_format < DURABLE_FORMAT:
+    key_flags = t.HAS_UNIQUE | (t.HAS_EXTENDED_OPTIONS if ctx.state_format >= SIGNAL_START_FORMAT else 0)
+    if not task.flags & key_flags or ctx.state_format < SIGNALS_FORMAT:
         return
     messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
     if not messages:
         return
     start_spec = messages[0].start or b""
     key, _spec = parse_receiver(start_spec)
-    holder_id = find_receiver(ctx.txn, key, ctx.time_ms) if ctx.state_format >= RETENTION_FORMAT else None
+    holder_id = find_receiver(ctx.txn, key, ctx.time_ms) if ctx.state_format >= SIGNAL_START_FORMAT else None
     receiver: Task | TqError | None
     if holder_id is None:
         receiver = _start(ctx, start_spec)
@@ -228,7 +232,7 @@ def _deliver(ctx: ApplyContext, task: Task, message: Message) -> TqError | None:
             "the task has received some of them",
             retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
         )
-    if message.start is not None and not task.flags & t.HAS_UNIQUE and ctx.state_format >= RETENTION_FORMAT:
+    if message.start is not None and not task.flags & t.HAS_UNIQUE and ctx.state_format >= SIGNAL_START_FORMAT:
         task.flags |= t.HAS_EXTENDED_OPTIONS  # A completion in bulk would not forward the signal.
         save(ctx, task)
     if message.name in suspension_record.awaited_signals(ctx.txn, task):

@@ -1,7 +1,7 @@
 """Copies step records from a finished task to the successor that reruns it (``run_again.py``).
 
-A step log can have 64 MiB, which is too much for one log entry. From DURABLE_FORMAT on, the records are therefore
-copied in slices, and a timer starts each slice after the first.
+A step log can have 64 MiB, which is too much for one log entry. From SLICED_STEP_COPY_FORMAT on, the records are
+therefore copied in slices, and a timer starts each slice after the first.
 
 Invariants:
 
@@ -18,9 +18,13 @@ from typing import Final
 
 from tq import limits
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.durable import record_ids, references, step_log
 from tq.statemachine.durable.pending_copy import FILLER, PendingCopy, read_pending_copy
+from tq.statemachine.log_formats import (
+    SLICED_STEP_COPY_FORMAT,
+    SMALL_SLICES_FORMAT,
+)
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -60,8 +64,8 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
     copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
-    # Log formats before DURABLE_FORMAT have no timer for continuing a copy, so they copy everything now.
-    _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= DURABLE_FORMAT else _UNLIMITED)
+    # Log formats before SLICED_STEP_COPY_FORMAT have no timer for continuing a copy, so they copy everything now.
+    _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= SLICED_STEP_COPY_FORMAT else _UNLIMITED)
 
 
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
@@ -78,7 +82,7 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     records still exist.
     """
     # No copy can be unfinished if the task has no step records, or if the log format is too old for copying in slices.
-    if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+    if ctx.state_format < SLICED_STEP_COPY_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
     for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):
@@ -116,7 +120,7 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
         txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
         # The tasks that the record names must now be retained for the successor too.
         references.add(ctx, successor, record := value[step_log.TIME_BYTES :])
-        if ctx.state_format >= RETENTION_FORMAT:
+        if ctx.state_format >= SMALL_SLICES_FORMAT:
             cost_bytes += record_ids.estimate_count(record) * step_log.RECORD_COST_BYTES
         # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
         # limits, adds a fixed amount per record.

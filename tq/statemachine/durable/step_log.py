@@ -33,9 +33,13 @@ from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
-from tq.statemachine.commands import DURABLE_FORMAT, VALUES_FORMAT, Remember
+from tq.statemachine.commands import Remember
 from tq.statemachine.durable import mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    VALUES_FORMAT,
+)
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys

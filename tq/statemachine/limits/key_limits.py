@@ -52,7 +52,7 @@ from tq.model.enums import State
 from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
-from tq.statemachine.commands import LIMITS_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
@@ -65,6 +65,9 @@ from tq.statemachine.limits.key_limit_record import (
     read_limit,
 )
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
+from tq.statemachine.log_formats import (
+    FAIR_LIMITS_FORMAT,
+)
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
 from tq.statemachine.workflows import inputs
@@ -259,7 +262,7 @@ def leave_subqueue(
             reevaluate_heads(ctx, limit)
         # A limit keeps only a few tasks claimable, so another one can take this task's place.
         _refill_heads(ctx, limit, lane_key)
-    if is_granted and ctx.queue_settings.fair_ordinals and ctx.state_format >= LIMITS_FORMAT:
+    if is_granted and ctx.queue_settings.fair_ordinals and ctx.state_format >= FAIR_LIMITS_FORMAT:
         queue, _lane, inverted_priority, round_, _ordinal = keys.READY.unpack(lane_key + position)
         if queue in ctx.queue_settings.fair_ordinals:
             advance_lines(ctx.txn, queue, 255 - inverted_priority, limit_ids.counted_ids, round_)

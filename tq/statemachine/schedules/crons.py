@@ -50,7 +50,6 @@ from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, 
 from tq.model.task_spec import check_name, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import (
-    RETENTION_FORMAT,
     Cancel,
     CronMove,
     CronPause,
@@ -61,6 +60,9 @@ from tq.statemachine.commands import (
     Op,
     Submit,
     Timer,
+)
+from tq.statemachine.log_formats import (
+    SCHEDULED_OPTIONS_FORMAT,
 )
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
@@ -438,7 +440,7 @@ def _submit_run(
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
     # Older formats reject a task whose options are newer than the entry, and their logs must replay identically.
-    with ctx.use_state_format() if ctx.state_format >= RETENTION_FORMAT else nullcontext():
+    with ctx.use_state_format() if ctx.state_format >= SCHEDULED_OPTIONS_FORMAT else nullcontext():
         item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
     # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
     # that has the unique key.

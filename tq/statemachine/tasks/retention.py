@@ -26,8 +26,16 @@ from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse, split_payload
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history, values
-from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.durable import keyed_promises, mailbox, references, step_copy, step_log, suspend, undo
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    FINISHED_BYTES_FORMAT,
+    KEYED_PROMISES_FORMAT,
+    SIGNALS_FORMAT,
+    SMALL_SLICES_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import debounce, retained_bytes, tombstones
@@ -118,8 +126,8 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
 
     The tombstone is a temporary record of the task's ID and content hash, by which a late resubmission is recognized.
 
-    A promise with a key leaves no tombstone, so that the key can be used again. Before RETENTION_FORMAT, that holds
-    only if a user purged it by ID (``is_explicit``).
+    A promise with a key leaves no tombstone, so that the key can be used again. Before KEYED_PROMISES_FORMAT, that
+    holds only if a user purged it by ID (``is_explicit``).
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
@@ -142,7 +150,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
     key = spec.idempotency_key
     keyed_promises.remove(txn, task)
-    if not (keyed_promises.is_keyed(spec) and (is_explicit or ctx.state_format >= RETENTION_FORMAT)):
+    if not (keyed_promises.is_keyed(spec) and (is_explicit or ctx.state_format >= KEYED_PROMISES_FORMAT)):
         content = original_content_hash(txn, task.id) or content_hash(spec)
         tombstones.add_tasks(ctx, [(task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)])
     delete_state_rows(ctx, task)
@@ -172,8 +180,9 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
     Return their number. If a task has one of ``excluded_flags`` or must be purged individually, stop and return it too.
     """
     get, unpack_fields = ctx.txn.get, t.PURGE_FIELDS.unpack_from
-    has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
-    counts_results = lists_promises = ctx.state_format >= RETENTION_FORMAT
+    has_mailboxes = ctx.state_format >= SIGNALS_FORMAT and mailbox.exists_any(ctx.txn)
+    counts_results = ctx.state_format >= SMALL_SLICES_FORMAT
+    lists_promises = ctx.state_format >= KEYED_PROMISES_FORMAT
     excluded_flags |= _INDIVIDUAL_FLAGS
     purged_ids, headers, specs, skipped = [], [], [], None
     for id in ids:
@@ -227,7 +236,7 @@ def _delete_in_bulk(ctx: ApplyContext, ids: list[bytes], headers: list[tuple[int
         if not flags & t.OWN_RETENTION and state != _DEAD:
             ctx.counts.add(keys.COUNT_FINISHED, -count)
     ended_keys = list(map(keys.pack_ended, states, end_times, ids))
-    if ctx.state_format >= RETENTION_FORMAT and retained_bytes.tracks_any(ctx):
+    if ctx.state_format >= FINISHED_BYTES_FORMAT and retained_bytes.tracks_any(ctx):
         retained_bytes.release(ctx, ended_keys)
     deleted = txn.delete_many(Table.ENDED, ended_keys)
     assert deleted == len(ids), "a purged task is missing from the index of finished tasks"

@@ -42,9 +42,12 @@ from tq.model.task_spec import (
 )  # fmt: skip
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import RETENTION_FORMAT, Submit, SubmitGroups
+from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits, task_limits
+from tq.statemachine.log_formats import (
+    SMALL_SLICES_FORMAT,
+)
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import debounce, tombstones, unique_ttl
@@ -725,7 +728,7 @@ def _create(
     # One report can end a thousand attempts. It must not read a large spec for each to find its retry policy or TTL.
     is_costly_to_read = (
         len(stored) > _SMALL_SPEC_BYTES_MAX
-        and ctx.state_format >= RETENTION_FORMAT
+        and ctx.state_format >= SMALL_SLICES_FORMAT
         and (spec.retry, spec.result_ttl_ms) != (_RETRY_DEFAULT, _TTL_DEFAULT)
     )
     if settings is not None or is_costly_to_read:

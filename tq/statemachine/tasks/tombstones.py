@@ -2,11 +2,12 @@
 
 A tombstone has one of two stored forms:
 
-- From RETENTION_FORMAT on, a task leaves a *record* in a block (``record_blocks.py``). The record has the ID, the
-  expiry time, the start of the content hash, the queue's number, the state and the reason. The record of a task with an
-  idempotency key is in a second set of blocks, and ends with the hash of that key.
+- From COMPACT_TOMBSTONES_FORMAT on, a task leaves a *record* in a block (``record_blocks.py``). The record has the ID,
+  the expiry time, the start of the content hash, the queue's number, the state and the reason. The record of a task
+  with an idempotency key is in a second set of blocks, and ends with the hash of that key.
 - A group, and a task in an older format, leaves a *row* with a timer. The row is the CBOR array ``[hash, state,
-  ended_ms, until_ms, idempotency row key | null, reason]``. From RETENTION_FORMAT on, it ends with the group's queues.
+  ended_ms, until_ms, idempotency row key | null, reason]``. From COMPACT_TOMBSTONES_FORMAT on, it ends with the group's
+  queues.
 
 Rows are never converted to records. They expire within one deduplication window.
 
@@ -25,7 +26,10 @@ from tq.limits import ID_BYTES
 from tq.model import cbor
 from tq.model.enums import State
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import RETENTION_FORMAT, Timer
+from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    COMPACT_TOMBSTONES_FORMAT,
+)
 from tq.statemachine.tasks.record_blocks import TIME_BYTES, RecordBlocks, pack_time
 from tq.store import keys
 from tq.store.tables import Table
@@ -44,7 +48,8 @@ class Tombstone(NamedTuple):
 
     Attributes:
         content: The content hash, or its start.
-        queues: A task's queue number or a group's queue names. It is None if the tombstone predates RETENTION_FORMAT.
+        queues: A task's queue number or a group's queue names. It is None if the tombstone predates
+            COMPACT_TOMBSTONES_FORMAT.
     """
 
     content: bytes
@@ -105,7 +110,7 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
 def add_tasks(ctx: ApplyContext, tasks: Iterable[tuple[bytes, bytes, str | None, int, int, int, int]]) -> None:
     """Leave a tombstone for each ``(ID, content hash, idempotency key, queue, state, reason, end time)``."""
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
-    if ctx.state_format < RETENTION_FORMAT:
+    if ctx.state_format < COMPACT_TOMBSTONES_FORMAT:
         for id, content, key, _queue, state, reason, ended_ms in tasks:
             row_key = None if key is None else keys.idempotency(key)
             _put_row(ctx, id, until_ms, [content, int(state), ended_ms, until_ms, row_key, reason])
@@ -127,7 +132,7 @@ def add_group(
     """Leave the tombstone of a group. It is a row, because a group can have many queues."""
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
     fields: list[object] = [content, int(state), ended_ms, until_ms, None, reason]
-    _put_row(ctx, id, until_ms, [*fields, list(queues)] if ctx.state_format >= RETENTION_FORMAT else fields)
+    _put_row(ctx, id, until_ms, [*fields, list(queues)] if ctx.state_format >= COMPACT_TOMBSTONES_FORMAT else fields)
 
 
 @contextmanager

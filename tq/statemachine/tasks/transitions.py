@@ -27,10 +27,15 @@ from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, EventKind, Reason, S
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
-from tq.statemachine.commands import LIMITS_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record, references, undo
 from tq.statemachine.hooks import trigger
 from tq.statemachine.limits import fair_lines, fairness, key_limits, task_limits
+from tq.statemachine.log_formats import (
+    FAIR_LIMITS_FORMAT,
+    FINISHED_BYTES_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.tasks import debounce, retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import BAND_BY_PRIORITY, Event, Task
@@ -474,7 +479,7 @@ def delete_state_rows(ctx: ApplyContext, task: Task) -> None:
 
 def _take_turn(ctx: ApplyContext, task: Task, *, has_turn: bool) -> None:
     """Give a task its position in a queue with fair keys, unless it has one."""
-    if task.flags & t.LIMITED and ctx.state_format >= LIMITS_FORMAT:
+    if task.flags & t.LIMITED and ctx.state_format >= FAIR_LIMITS_FORMAT:
         if has_turn:
             fair_lines.keep_position(ctx, task)
         else:
@@ -591,7 +596,7 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
 def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     """Delete the index row, result and retention timers of a finished task that is being retried or purged."""
     txn = ctx.txn
-    if ctx.state_format >= RETENTION_FORMAT:
+    if ctx.state_format >= FINISHED_BYTES_FORMAT:
         retained_bytes.release(ctx, [task.ended_key])
     existed = txn.delete(Table.ENDED, task.ended_key)
     assert existed, f"task {task.id.hex()} is missing from the index of finished tasks"

@@ -23,10 +23,13 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Inputs, Spec
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, DependentsStep
+from tq.statemachine.commands import DependentsStep
 from tq.statemachine.durable import suspension_record
 from tq.statemachine.durable.suspension_record import is_suspended
 from tq.statemachine.limits import task_limits
+from tq.statemachine.log_formats import (
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.id_resolution import with_resolved_parents

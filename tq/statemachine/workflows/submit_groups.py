@@ -20,7 +20,10 @@ from tq.model.enums import EventKind, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.model.task_spec import Spec, check_name
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT
+from tq.statemachine.log_formats import (
+    PROMISE_GROUPS_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.id_resolution import IdResolver
@@ -353,7 +356,7 @@ class GroupSubmission:
         The existing group's results would then give one promise's value in place of another's.
         """
         has_promises = any(id in self._specs and self._specs[id].promise for id in request.all_ids)
-        if not has_promises or self._ctx.state_format < RETENTION_FORMAT:
+        if not has_promises or self._ctx.state_format < PROMISE_GROUPS_FORMAT:
             return False
         prefix = keys.members(existing.id)
         rows = self._ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), len(request.all_ids) + 1)

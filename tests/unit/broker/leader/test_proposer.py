@@ -14,7 +14,10 @@ from tq.broker.leader.proposer import Proposer
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import cbor
 from tq.sim.clock import VirtualClock
-from tq.statemachine.commands import FORMAT, Checkpoint, Op, SessionClose, SessionOpen, SubmitGroups
+from tq.statemachine.commands import Checkpoint, Op, SessionClose, SessionOpen, SubmitGroups
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 
 
 class Log:

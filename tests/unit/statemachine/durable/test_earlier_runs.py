@@ -14,6 +14,9 @@ from tq.model.task_spec import Spec, encode, promise_id
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import earlier_runs
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+)
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.tables import Table
@@ -164,7 +167,7 @@ def test_purge_during_a_sweep_leaves_no_rows(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_older_format_releases_everything_immediately() -> None:
-    loop = Loop(format_=c.DURABLE_FORMAT)
+    loop = Loop(format_=DURABLE_FORMAT)
     loop.request(id_of(2), kept_for=TASK)
     loop.request(keyed(1))
     loop.answer(keyed(1))

@@ -12,6 +12,10 @@ from tq.model.enums import Outcome, SubmitOutcome
 from tq.model.task_spec import Spec, encode, promise_id
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    FORMAT,
+)
 from tq.statemachine.views import listing
 from tq.store.tables import Table
 
@@ -77,10 +81,10 @@ def test_promises_are_listed_in_the_order_of_their_creation(limit: int, oldest_f
 
 @pytest.mark.parametrize("oldest_first", [False, True])
 def test_promises_of_an_older_format_are_the_oldest_until_they_get_their_positions(oldest_first: bool) -> None:
-    d = Driver(format_=c.DURABLE_FORMAT)
+    d = Driver(format_=DURABLE_FORMAT)
     ids = submit_mixed(d, range(30))
     assert list_ids(d, {}, 2, oldest_first=oldest_first) == sorted(ids[1::3] + ids[2::3]) + ids[::3]
-    d.format = c.FORMAT
+    d.format = FORMAT
     ids += submit_mixed(d, range(30, 32))
     assert sorted(list_ids(d, {}, 2, oldest_first=oldest_first)) == sorted(ids)
     ids += submit_mixed(d, range(32, 36))

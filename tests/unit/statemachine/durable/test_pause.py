@@ -16,6 +16,9 @@ from tq.model.task_spec import UNIQUE_PENDING
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause, pause_record, step_log
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+)
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -157,7 +160,7 @@ def test_durable_history_is_not_granted_to_old_workers() -> None:
 
 def test_only_durable_rows_need_the_new_format() -> None:
     formats = [c.Remember([[TASK, 1, 0, row, None, False]]).format for row in (START_ROW, CHARGE_ROW, b"")]
-    assert formats == [c.DURABLE_FORMAT, 4, 4]
+    assert formats == [DURABLE_FORMAT, 4, 4]
 
 
 def test_submission_by_a_plain_task_does_not_raise_the_format() -> None:

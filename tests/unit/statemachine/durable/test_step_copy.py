@@ -11,6 +11,9 @@ from tq.model.enums import Feature
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_copy, step_log
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -22,7 +25,7 @@ def two_records_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_copy, "SLICE_BYTES", 2 * step_log.RECORD_COST_BYTES)
 
 
-def rerun(rows: list[bytes], numbers: list[int], format_: int = c.FORMAT) -> Driver:
+def rerun(rows: list[bytes], numbers: list[int], format_: int = FORMAT) -> Driver:
     """Complete task 1 with these records, and run it again as task 2."""
     d = Driver(format_=format_)
     d.open_session(types=("echo", *Feature))

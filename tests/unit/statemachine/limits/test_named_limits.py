@@ -14,6 +14,9 @@ from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.limits.gates import Gates
+from tq.statemachine.log_formats import (
+    LIMITS_FORMAT,
+)
 
 ONE_PER_SECOND = ("rate", "3600/h burst 1")
 ONE_SLOT = ("concurrency", "1")
@@ -452,4 +455,4 @@ def test_every_command_that_carries_a_task_with_limits_declares_their_format():
         c.Remember([[id_of(2), 1, 0, b"", spec, False]]),
         c.CronSet(id_of(2), "nightly", {"task": spec}, "me"),
     ]
-    assert {command.format for command in commands} == {c.LIMITS_FORMAT}
+    assert {command.format for command in commands} == {LIMITS_FORMAT}

@@ -12,6 +12,10 @@ from tq.model.enums import State, SubmitOutcome
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    COMPACT_TOMBSTONES_FORMAT,
+    DURABLE_FORMAT,
+)
 from tq.statemachine.settings import Settings
 from tq.statemachine.tasks import record_blocks, retention, task, tombstones
 from tq.store.tables import Table
@@ -100,7 +104,7 @@ def decline_bulk_purge(ctx, ids, _excluded_flags):
     return 0, id and task.unpack(id, ctx.txn.get(Table.TASKS, id))
 
 
-@pytest.mark.parametrize("format_", [c.DURABLE_FORMAT, c.RETENTION_FORMAT])
+@pytest.mark.parametrize("format_", [DURABLE_FORMAT, COMPACT_TOMBSTONES_FORMAT])
 def test_bulk_purge_has_the_same_effect_as_individual_purges(format_: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def purge_all() -> tuple[bytes, list[object]]:
         d = Driver(Settings(finished_keep_tasks=0, dead_keep_ms=0), format_)

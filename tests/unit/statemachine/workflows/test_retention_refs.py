@@ -13,6 +13,9 @@ from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 
@@ -204,7 +207,7 @@ def test_format_upgrade_retains_known_references() -> None:
     *rest, (last, fence) = d.claim(5)
     for id, task_fence in rest:
         d.fail(id, task_fence, permanent=True) if id == id_of(1) else d.complete(id, task_fence)
-    d.format = c.FORMAT
+    d.format = FORMAT
     wait(d, 10)
     assert remaining_states(d) == {
         1: "dead",

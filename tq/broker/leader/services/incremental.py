@@ -14,15 +14,10 @@ from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader, TqError
 from tq.statemachine import key_values
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.commands import (
+from tq.statemachine.commands import Command, DependentsStep, FinishedBytesSet, FormatUpgrade, JobStep, NotesExpire
+from tq.statemachine.log_formats import (
     FORMAT,
     WORKFLOW_RULES_FORMAT,
-    Command,
-    DependentsStep,
-    FinishedBytesSet,
-    FormatUpgrade,
-    JobStep,
-    NotesExpire,
 )
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries

@@ -22,6 +22,9 @@ from tq.sim.random import SeededRandom
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.durable import mailbox
+from tq.statemachine.log_formats import (
+    FORMAT,
+)
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.store.memory import MemoryStore
@@ -94,7 +97,7 @@ class Broker:
             self._apply(time_ms, command)
 
     def _apply(self, time_ms: int, command: c.Command) -> Any:
-        return self._machine.apply(self._machine.index + 1, encode_entry(time_ms, [command], c.FORMAT)).responses[0]
+        return self._machine.apply(self._machine.index + 1, encode_entry(time_ms, [command], FORMAT)).responses[0]
 
     def claim(self, queue: str) -> list[Any]:
         """Claim the next task of a queue, and return its grant."""

@@ -9,7 +9,11 @@ from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
 from tq.statemachine import format_version
-from tq.statemachine.commands import FORMAT, WORKFLOW_RULES_FORMAT
+from tq.statemachine.log_formats import (
+    FINISHED_BYTES_FORMAT,
+    FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
 
 
 def test_new_cluster_starts_with_the_newest_format() -> None:
@@ -40,7 +44,7 @@ def test_size_limit_ends_the_window_and_follows_the_configuration(upgraded: Brok
         upgraded.restart()
         upgraded.advance_ms(1_000)
         machine = upgraded.broker.replica.applier.machine
-        assert (machine.format, machine.settings.finished_keep_bytes) == (FORMAT, size)
+        assert (machine.format, machine.settings.finished_keep_bytes) == (FINISHED_BYTES_FORMAT, size)
 
 
 def test_cluster_with_workflows_gets_the_workflow_rules(monkeypatch: pytest.MonkeyPatch) -> None:

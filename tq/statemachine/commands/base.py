@@ -1,0 +1,159 @@
+"""The base classes of log commands, and the numbers of commands and timers."""
+
+from __future__ import annotations
+
+import abc
+import enum
+from typing import Any, ClassVar, Final
+
+import attrs
+
+
+class Op(enum.IntEnum):
+    """The number that identifies each command in the log."""
+
+    SUBMIT = 1
+    SESSION_OPEN = 2
+    SESSION_CLOSE = 3
+    CLAIM = 4
+    REPORT = 5
+    LEASES_EXPIRE = 6
+    SESSIONS_END = 7
+    CANCEL = 8
+    ADVANCE = 9
+    RETRY = 10
+    PURGE = 11
+    JOB_START = 12
+    JOB_STEP = 13
+    CLUSTER_FORM = 14
+    SETTINGS_SET = 15
+    QUEUE_SET = 16
+    CHECKPOINT = 17
+    NAMES_FORGET = 18
+    KEY_CREATE = 19
+    KEY_REVOKE = 20
+    KEY_ROTATE = 21
+    KEY_SESSION_OPEN = 22
+    AUDITED = 23
+    AUDIT_NOTE = 24
+    CLAIM_AHEAD = 25
+    DEPENDENTS_STEP = 30
+    RETRY_ALONE = 31
+    SUBMIT_GROUPS = 32
+    CRON_SET = 40
+    CRON_REMOVE = 41
+    CRON_PAUSE = 42
+    CRON_RUN = 43
+    CRON_TICK = 44
+    CRON_MOVE = 45
+    CRONS_DECLARE = 46
+    SESSION_DRAIN = 70
+    JOB_BEGIN = 75
+    JOB_STOP = 76
+    REMEMBER = 80
+    SETTLE = 81
+    RUN_AGAIN = 82
+    FORMAT_RAISE = 83
+    RESOLVE = 84
+    SUBMIT_SCOPED = 85
+    FORMAT_UPGRADE = 86
+    FINISHED_BYTES_SET = 87
+    SIGNAL = 90
+    UNDOS_HOLD = 91
+    VALUES_SET = 95
+    LIMITS_DECLARE = 100
+    LIMIT_CHANGE = 101
+    LIMITS_ACQUIRE = 102
+    LIMITS_SETTLE = 103
+    BATCHES_DECLARE = 108
+    HOOKS_DECLARE = 110
+    HOOKS_REMOVE = 111
+    NOTES_CHANGE = 60
+    NOTES_EXPIRE = 61
+
+
+class Timer(enum.IntEnum):
+    """The kinds of timers. The leader watches for due timers of each kind and proposes ``Advance``."""
+
+    DUE = 0  # A scheduled task becomes pending.
+    EXPIRES = 1  # A task that never started expires.
+    DEADLINE = 2  # A task's deadline passes, which makes it dead.
+    TIMEOUT = 3  # A running attempt exceeds its timeout.
+    GRACE = 4  # A cancellation's grace period ends.
+    RESULT_TTL = 5  # A result is deleted.
+    RETENTION = 6  # Finished tasks are purged. This kind scans Table.ENDED instead of Table.TIMERS.
+    TOMBSTONE = 7  # A tombstone and its idempotency key are deleted.
+    OPERATION = 8  # The saved response to an operation is deleted.
+    KEPT = 9  # A finished task with its own retention time is purged.
+    KEY = 10  # An API key or its previous secret expires.
+    GROUP_OPEN = 11  # An idle open group is abandoned.
+    GROUP_KEPT = 12  # A finished group is purged together with its members.
+    CRON = 25  # A schedule is due. CRON_TICK and CRON_MOVE handle this kind instead of ADVANCE.
+    QUEUE_LIMIT = 30  # A queue's rate limit allows tasks to start again.
+    KEY_LIMIT = 31  # A key's limit or a named limit allows tasks to start again, or the unused limit is deleted.
+    UNDO = 14  # A failed task's compensation starts or continues.
+    STEP_COPY = 17  # The next slice of a step log is copied to the task that reruns it.
+    RECOUNT = 15  # A finished task that a workflow needed counts toward the size limit again.
+    RETIRED_QUEUE = 16  # The name of a reclaimed queue is deleted, because no tombstone refers to it.
+    REFERENCES = 18  # The next slice of the references of a purged or continued task is released.
+    HOOK = 19  # A finished task's completion hook is submitted.
+    WAKE = 13  # A suspended task resumes.
+    UNIQUE = 33  # A timed unique key is released.
+    KEYS_SET = 32  # A change to a queue's key limits or a named limit is applied to the next slice of keys.
+
+
+@attrs.frozen
+class Command:
+    """The base class of log commands.
+
+    Attributes:
+        SINCE: The first entry format that has this command.
+    """
+
+    OP: ClassVar[Op]
+    SINCE: ClassVar[int] = 1
+
+    def __init_subclass__(cls) -> None:
+        # attrs recreates each class with slots, and that class replaces the original here.
+        COMMANDS[cls.OP] = cls
+
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether this is a slice of retention, expiry or a bulk operation, which may be delayed without harm."""
+        return False
+
+    @property
+    def format(self) -> int:
+        """The lowest entry format that can carry this command with its current field values."""
+        return self.SINCE
+
+    @property
+    def preferred_format(self) -> int:
+        """The version of the log format in which to write this command, if all voters support that version.
+
+        By default this is the minimum, ``format``. A command overrides it if a newer version applies it with improved
+        rules.
+        """
+        return self.format
+
+
+COMMANDS: Final[dict[Op, type[Command]]] = {}
+"""All command classes by number. Each is added when it is defined."""
+
+AuditRecord = tuple[str, dict[str, Any]]
+"""The action name and the details of a row in the audit log."""
+
+
+class Auditable(abc.ABC):
+    """A mixin for the commands that ``Audited`` can wrap.
+
+    Attributes:
+        REJECTS_ITEMS: Whether the response has ``[state, error]`` for each task. Rejected tasks get a second audit row.
+    """
+
+    __slots__ = ()
+    REJECTS_ITEMS: ClassVar[bool] = False
+
+    @abc.abstractmethod
+    def audit_record(self) -> AuditRecord:
+        """Describe the command for the audit log. The result is stored, so it must never change after a release."""

@@ -1,0 +1,84 @@
+"""The commands of bulk operations."""
+
+from __future__ import annotations
+
+import attrs
+
+from tq.model.enums import JOB_OPERATIONS
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+
+FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
+"""The format that introduced each length of an encoded filter."""
+
+
+@attrs.frozen
+class JobStart(Command, Auditable):
+    """Start a bulk retry or purge by filter. ``operation`` becomes the job's ID. The response is a JobStatus."""
+
+    OP = Op.JOB_START
+    operation: f.Id
+    verb: f.LegacyJobVerb  # 0 is retry and 1 is purge.
+    filter: f.Filter
+    limit: f.Limit = None
+    delay_ms: f.DurationMs = 0
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that can hold this command.
+
+        Later versions added fields to the encoded filter, so the filter's length determines the version.
+        """
+        return FORMAT_BY_FILTER_LENGTH.get(len(self.filter), 1)
+
+    def audit_record(self) -> AuditRecord:
+        return f"tasks.{JOB_OPERATIONS[self.verb]}", {}  # ``audit.describe`` adds the parsed filter.
+
+
+@attrs.frozen
+class JobBegin(JobStart):
+    """Start a bulk retry, purge or cancellation by filter. This supersedes ``JobStart``.
+
+    Attributes:
+        delay_ms: The delay of retried tasks, or the grace period of cancelled ones.
+        as_of_ms: Tasks that were submitted or finished after this log time are not affected. None means now.
+        by: The caller's name, for display.
+    """
+
+    OP = Op.JOB_BEGIN
+    SINCE = 3
+    verb: f.JobVerb
+    # These fields are repeated to keep their order, because attrs moves a redeclared field to the end.
+    filter: f.Filter
+    limit: f.Limit = None
+    delay_ms: f.DurationMs = 0
+    as_of_ms: f.OptionalTime = None
+    by: f.Text = ""
+
+    @property
+    def format(self) -> int:
+        """The oldest log format version that has both this command (``SINCE``) and all fields of its filter."""
+        return max(self.SINCE, super().format)
+
+
+@attrs.frozen
+class JobStep(Command):
+    """Run one bounded slice of a bulk job. The response is a JobStatus."""
+
+    OP = Op.JOB_STEP
+    is_cleanup = True
+    operation: f.Id
+    limit: f.SliceSize
+
+
+@attrs.frozen
+class JobStop(Command, Auditable):
+    """Stop a bulk job without reverting its work. The response is a JobStatus or NotFound."""
+
+    OP = Op.JOB_STOP
+    SINCE = 3
+    operation: f.Id
+    by: f.Text
+
+    def audit_record(self) -> AuditRecord:
+        return "job.stop", {"job": self.operation.hex()}

@@ -1,0 +1,175 @@
+"""The commands of durable execution: steps, promises, signals and reruns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from tq import limits
+from tq.model.divergence import is_durable_row
+from tq.model.positions import STEP_ITEM_UNDO
+from tq.model.task_spec import format_of
+from tq.model.value_record import find_write
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+from tq.statemachine.log_formats import (
+    DURABLE_FORMAT,
+    LIMITS_FORMAT,
+    SIGNALS_FORMAT,
+    SLICED_STEP_COPY_FORMAT,
+    UNDO_HOLD_FORMAT,
+    VALUES_FORMAT,
+)
+
+
+@attrs.frozen
+class Remember(Command):
+    """Append records to the step logs of running tasks (``durable/step_log.py``).
+
+    The response is ``[log time, one ReportItem per item]``, or InvalidRequest if an undo is not a valid spec. ALREADY
+    means that the record exists, and FULL means that the step log has reached a limit.
+
+    In each item, ``number`` is the record's number, and ``undo`` is the task to submit if this task does not complete.
+    ``has_progressed`` resets the task's attempt and crash counts.
+
+    The records of a plain task never raise the state's format, although the newer format retains the tasks that they
+    refer to (``durable/references.py``). Raising it would end downgrades without the user adopting a new feature.
+    """
+
+    OP = Op.REMEMBER
+    SINCE = 4
+    items: f.StepAppends  # [id, fence, number, record, undo | None, has_progressed]
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that can hold this command.
+
+        ``item[3]`` is an encoded step record. Some kinds of records exist only since ``DURABLE_FORMAT``. For all
+        others, the version that introduced this command (``SINCE``) is enough, unless an undo has a newer option.
+        """
+        items: list[list[Any]] = self.items
+        undos = [item[STEP_ITEM_UNDO] for item in items if item[STEP_ITEM_UNDO] is not None]
+        if undos and format_of(undos) >= LIMITS_FORMAT:
+            return format_of(undos)
+        if any(find_write(item[3]) for item in items):
+            return VALUES_FORMAT
+        return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
+
+
+@attrs.frozen
+class Settle(Command):
+    """Complete or fail a promise.
+
+    The response is ``[SettleOutcome, state]``, NotFound, InvalidState, Conflict, or any rejection of a submission.
+
+    Attributes:
+        promise: The promise's ID, or its encoded spec if it may not exist yet.
+        answer: ``[Outcome.COMPLETE, [content type, result]]`` or ``[Outcome.FAIL, error]``.
+        by: The caller's name, for display.
+    """
+
+    OP = Op.SETTLE
+    SINCE = 4
+    promise: f.Promise
+    answer: f.PromiseOutcome
+    by: f.Text
+
+
+@attrs.frozen
+class Signal(Command):
+    """Add a signal to a task's mailbox (``durable/signals.py``).
+
+    The response is ``[receiver's ID, is_new, has_started]``, NotFound, InvalidState, Conflict, QueueFull, or any
+    rejection of a submission. Repeating ``operation`` for the same receiver and name adds nothing.
+
+    Attributes:
+        to: The receiver's ID, its unique key, or the encoded spec to submit unless a task holds its unique key.
+        queue: The queue that the receiver must be in, or empty for any queue.
+    """
+
+    OP = Op.SIGNAL
+    SINCE = SIGNALS_FORMAT
+    operation: f.Id
+    to: f.Receiver
+    name: f.SignalName
+    content_type: f.ContentType
+    data: f.SignalData
+    queue: f.Text = ""
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the task that it may start."""
+        if isinstance(self.to, bytes) and len(self.to) != limits.ID_BYTES:
+            return max(format_of([self.to]), self.SINCE)
+        return self.SINCE
+
+
+@attrs.frozen
+class RunAgain(Command):
+    """Run a finished task again as a new task.
+
+    The response is the new task's state, and repeating the command returns the same response. The errors are NotFound,
+    InvalidState, Conflict, Backpressure, and any rejection of a submission.
+
+    Attributes:
+        id: The new task's ID.
+        task: The finished task's ID.
+        rows: The numbers of the step records to reuse, in ascending order.
+    """
+
+    OP = Op.RUN_AGAIN
+    SINCE = 4
+    id: f.Id
+    task: f.Id
+    rows: f.StepNumbers
+
+    @property
+    def preferred_format(self) -> int:
+        """The log format to use once all voters support it. The newer one copies a long step history in slices."""
+        return SLICED_STEP_COPY_FORMAT if len(self.rows) >= limits.ENTRY_OPERATIONS_MAX else self.format
+
+
+@attrs.frozen
+class Resolve(Command, Auditable):
+    """Continue paused tasks (``durable/pause.py``).
+
+    The response has ``[state | None, error | None]`` for each task, and repeating ``operation`` returns it again.
+
+    Attributes:
+        tasks: ``[id, position]`` for each task, where ``position`` is that of its unmatched record.
+        recorded: The name of the unmatched record.
+        call: The name of the held call to which the action applies. Other actions ignore it.
+        by: The caller's name, for display.
+        allow_repeat: Whether the caller has confirmed an action that may repeat a recorded step.
+    """
+
+    OP = Op.RESOLVE
+    SINCE = DURABLE_FORMAT
+    REJECTS_ITEMS = True
+    operation: f.Id
+    tasks: f.Positions
+    recorded: f.Text
+    action: f.ResolutionAction
+    call: f.Text
+    by: f.Text
+    allow_repeat: f.Flag = False
+
+    def audit_record(self) -> AuditRecord:
+        return "tasks.resolve", {
+            "action": self.action,
+            "recorded": self.recorded,
+            "call": self.call,
+            "allow_repeat": self.allow_repeat,
+            "tasks": len(self.tasks),
+            "first": self.tasks[0][0].hex() if self.tasks else None,
+        }
+
+
+@attrs.frozen
+class UndosHold(Command):
+    """Delay the tasks' compensation for one lease, because a step is still running. The response is None."""
+
+    OP = Op.UNDOS_HOLD
+    SINCE = UNDO_HOLD_FORMAT
+    ids: f.Ids

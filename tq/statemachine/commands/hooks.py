@@ -1,0 +1,37 @@
+"""The commands of completion hooks (``hooks/``)."""
+
+from __future__ import annotations
+
+import attrs
+
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+from tq.statemachine.log_formats import (
+    HOOKS_FORMAT,
+)
+
+
+@attrs.frozen
+class HooksDeclare(Command):
+    """Replace the completion hooks that a worker's code declares, each given as a ``hooks.HookDeclaration``.
+
+    The response is None, SessionLost, or the error of an invalid hook. After an error, nothing has changed.
+    """
+
+    OP = Op.HOOKS_DECLARE
+    SINCE = HOOKS_FORMAT
+    session: f.Id
+    declarations: f.HookDeclarations
+
+
+@attrs.frozen
+class HooksRemove(Command, Auditable):
+    """Stop watching a task type in some queues. The response is the number of hooks that were removed."""
+
+    OP = Op.HOOKS_REMOVE
+    SINCE = HOOKS_FORMAT
+    type: f.Text
+    queues: f.WatchedQueues
+
+    def audit_record(self) -> AuditRecord:
+        return "hook.remove", {"type": self.type, "queues": self.queues}

@@ -1,0 +1,132 @@
+"""The commands of schedules (``schedules/crons.py``)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from tq.model.task_spec import format_of
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+
+
+@attrs.frozen
+class CronSet(Command, Auditable):
+    """Create or change a schedule manually. ``plan`` holds the fields of a ``ScheduleSpec``.
+
+    The response is True, also if ``operation`` is repeated. The errors are InvalidRequest, PayloadTooLarge, Unsupported
+    and Backpressure.
+    """
+
+    OP = Op.CRON_SET
+    SINCE = 3
+    operation: f.Id
+    name: f.Text
+    plan: f.ScheduleFields
+    by: f.Text
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the scheduled task."""
+        return max(self.SINCE, _format_of_plans([self.plan]))
+
+    def audit_record(self) -> AuditRecord:
+        return "cron.set", {"name": self.name, "expression": self.plan.get("expression")}
+
+
+@attrs.frozen
+class CronRemove(Command, Auditable):
+    """Remove a schedule. The response is True or NotFound."""
+
+    OP = Op.CRON_REMOVE
+    SINCE = 3
+    operation: f.Id
+    name: f.Text
+
+    def audit_record(self) -> AuditRecord:
+        return "cron.remove", {"name": self.name}
+
+
+@attrs.frozen
+class CronPause(Command, Auditable):
+    """Pause or resume a schedule. The response is True or NotFound."""
+
+    OP = Op.CRON_PAUSE
+    SINCE = 3
+    operation: f.Id
+    name: f.Text
+    by: f.Text
+    is_paused: f.Flag
+    reason: f.Reason = None
+
+    def audit_record(self) -> AuditRecord:
+        return "cron.pause" if self.is_paused else "cron.resume", {"name": self.name}
+
+
+@attrs.frozen
+class CronRun(Command, Auditable):
+    """Submit a schedule's task now. The response is True, NotFound, InvalidState or the task's rejection."""
+
+    OP = Op.CRON_RUN
+    SINCE = 3
+    id: f.Id
+    name: f.Text
+
+    def audit_record(self) -> AuditRecord:
+        return "cron.run", {"name": self.name}
+
+
+@attrs.frozen
+class CronTick(Command):
+    """Run a schedule for its due ``time``, using ``id`` for the task.
+
+    ``next`` is the following run time, or None if there is none. The response is an outcome such as ``"ran"`` (see
+    ``schedules/crons.py``).
+    """
+
+    OP = Op.CRON_TICK
+    SINCE = 3
+    name: f.Text
+    revision: f.Number
+    time: f.Number
+    next: f.OptionalNumber
+    id: f.Id
+
+
+@attrs.frozen
+class CronMove(Command):
+    """Change a schedule's next run from ``time`` to ``next``, skipping ``missed`` runs. The response is as for
+    ``CronTick``.
+    """
+
+    OP = Op.CRON_MOVE
+    SINCE = 3
+    name: f.Text
+    revision: f.Number
+    time: f.Number
+    next: f.OptionalNumber
+    missed: f.Number
+
+
+@attrs.frozen
+class CronsDeclare(Command):
+    """Declare the schedules that a worker's app defines, as ``[name, plan]`` pairs.
+
+    The response has an error or None for each schedule, or is SessionLost.
+    """
+
+    OP = Op.CRONS_DECLARE
+    SINCE = 3
+    session: f.Id
+    crons: f.ScheduleDeclarations
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the scheduled tasks."""
+        return max(self.SINCE, _format_of_plans([plan for _name, plan in self.crons]))
+
+
+def _format_of_plans(plans: list[Any]) -> int:
+    """Return the format that the tasks of these schedules need. An invalid plan is rejected in every format."""
+    return format_of([task for plan in plans if f.is_bytes(task := plan.get("task"))])

@@ -1,0 +1,193 @@
+"""The commands of worker sessions and their attempts."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import attrs
+
+from tq.model.enums import CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, UNSTARTED, WAIT
+from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+from tq.statemachine.log_formats import (
+    BATCHES_FORMAT,
+    DURABLE_FORMAT,
+    FAILURE_FACTS_FORMAT,
+    LIMITS_FORMAT,
+    VALUES_FORMAT,
+    WORKFLOW_RULES_FORMAT,
+)
+
+FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4, 5: FAILURE_FACTS_FORMAT, 6: BATCHES_FORMAT}
+"""The format that introduced each length of a FAIL outcome's body."""
+SIGNAL_WAIT_LENGTH: Final = 5
+"""The length of a WAIT outcome's body that lists signals."""
+
+
+def is_signal_wait(outcome: int, body: Any) -> bool:
+    """Return whether an attempt's outcome suspends the task with the longer body that lists signal names."""
+    return outcome == WAIT and len(body) == SIGNAL_WAIT_LENGTH
+
+
+@attrs.frozen
+class SessionOpen(Command):
+    """Open a worker session. The response is None, or Conflict if the session is open with different fields."""
+
+    OP = Op.SESSION_OPEN
+    session: f.Id  # Chosen randomly by the worker.
+    name: f.Text  # The worker's name, such as host-pid-random.
+    types: f.Types
+    queues: f.Queues
+
+
+@attrs.frozen
+class KeySessionOpen(Command):
+    """Like ``SessionOpen``, but the session belongs to an API key. PermissionDenied means that the key is inactive."""
+
+    OP = Op.KEY_SESSION_OPEN
+    SINCE = 3
+    session: f.Id
+    name: f.Text
+    types: f.Types
+    queues: f.Queues
+    key: f.KeyId
+
+
+@attrs.frozen
+class SessionClose(Command):
+    """Close a session and return its tasks to pending without counting an attempt. The response is always None."""
+
+    OP = Op.SESSION_CLOSE
+    session: f.Id
+
+
+@attrs.frozen
+class SessionDrain(Command, Auditable):
+    """Ask a worker to drain. It receives the request with its next heartbeat. The response is None or NotFound."""
+
+    OP = Op.SESSION_DRAIN
+    SINCE = 3
+    session: f.Id
+
+    def audit_record(self) -> AuditRecord:
+        return "worker.drain", {"session": self.session.hex()}
+
+
+@attrs.frozen
+class SessionsEnd(Command):
+    """End sessions that missed their heartbeats, and record a crash for each of their tasks. The response is None."""
+
+    OP = Op.SESSIONS_END
+    sessions: f.Ids
+
+
+@attrs.frozen
+class BatchesDeclare(Command):
+    """Replace the rules by which a session takes batches. The response is None, SessionLost or InvalidRequest."""
+
+    OP = Op.BATCHES_DECLARE
+    SINCE = BATCHES_FORMAT
+    session: f.Id
+    declarations: f.BatchRules
+
+
+@attrs.frozen
+class Claim(Command):
+    """Grant up to ``max_n`` tasks to a session. The response is a list of Grant, which may be empty, or SessionLost.
+
+    Repeating the session's last ``seq`` returns the grants from that claim that the session still holds.
+    """
+
+    OP = Op.CLAIM
+    session: f.Id
+    seq: f.Number
+    queues: f.Queues  # An empty list means the session's queues.
+    max_n: f.ClaimSize
+
+
+@attrs.frozen
+class ClaimAhead(Claim):
+    """A claim by a worker that can start only ``slots`` tasks now. Any further tasks must be safe to prefetch."""
+
+    OP = Op.CLAIM_AHEAD
+    SINCE = 3
+    slots: f.Slots
+
+
+@attrs.frozen
+class Report(Command):
+    """Record the outcomes of attempts. The response has one ReportItem per item."""
+
+    OP = Op.REPORT
+    session: f.Id
+    items: f.Outcomes  # [id, fence, Outcome, body]
+    draw: f.RandomBits  # Seeds the jitter of the batch's backoffs.
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that can hold this command.
+
+        Later versions added kinds of outcomes and a field for failures, so the result depends on the reported outcomes.
+        """
+        items: list[list[Any]] = self.items
+        outcomes = {item[ITEM_OUTCOME] for item in items}
+        if LIMITED in outcomes:
+            return LIMITS_FORMAT
+        has_signal_wait = WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items)
+        if PAUSE in outcomes or CONTINUE in outcomes or has_signal_wait:
+            outcome_format = DURABLE_FORMAT
+        elif WAIT in outcomes:  # Format 4 added the suspension of durable tasks.
+            outcome_format = 4
+        elif not outcomes.isdisjoint({UNSTARTED, FOLLOW}):  # Format 3 added prefetching and delegation to other tasks.
+            outcome_format = 3
+        else:
+            outcome_format = 1
+        # A failure's body gained an optional field, so its length also determines the format.
+        return max(
+            [
+                outcome_format,
+                *[FORMAT_BY_FAIL_LENGTH[len(item[ITEM_BODY])] for item in items if item[ITEM_OUTCOME] == FAIL],
+            ]
+        )
+
+    @property
+    def preferred_format(self) -> int:
+        """The version of the log format in which to write this command, if all voters support that version.
+
+        This can be newer than the minimum, ``format``. A FOLLOW outcome means that the task returned a workflow.
+        ``WORKFLOW_RULES_FORMAT`` is then preferred, because from that version on, a workflow's tasks are retained
+        together and every call in a group keeps its position.
+        """
+        has_follow = FOLLOW in [item[ITEM_OUTCOME] for item in self.items]
+        return max(self.format, WORKFLOW_RULES_FORMAT if has_follow else 1)
+
+
+@attrs.frozen
+class LeasesExpire(Command):
+    """Record a crash for each expired lease that is still held under its fence. The response is None."""
+
+    OP = Op.LEASES_EXPIRE
+    items: f.Leases  # [id, fence]
+
+
+@attrs.frozen
+class Checkpoint(Command):
+    """Save data from running attempts for later attempts. The response has one ReportItem per item.
+
+    ``number`` increases within an attempt, and ALREADY means that this checkpoint or a later one is stored. A ``data``
+    of None clears the checkpoint.
+    """
+
+    OP = Op.CHECKPOINT
+    SINCE = 2
+    items: f.Checkpoints  # [id, fence, number, data | None]
+
+
+@attrs.frozen
+class ValuesSet(Command):
+    """Store values of running tasks (``attempts/values.py``). The response has one ReportItem per item."""
+
+    OP = Op.VALUES_SET
+    SINCE = VALUES_FORMAT
+    items: f.ValueWrites  # [id, fence, number, name, content type, data]

@@ -1,0 +1,76 @@
+"""The log format from which each feature or rule applies. ``format_version.py`` explains how formats work.
+
+Each rule has its own constant, so that a comparison shows which rule it guards. A released value never changes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+FORMAT = 7
+"""The newest format."""
+
+# Format 1 has the original commands. Format 2 added queue settings and checkpoints. Format 3 added API keys, the audit
+# log, schedules, task dependencies, groups and prefetching. Their commands state this in ``SINCE``.
+
+# ---- Format 4 (release 0.3.0) ----
+
+MEMBERSHIP_FORMAT: Final = 4
+"""The cluster's members and their addresses can change."""
+WORKFLOW_RULES_FORMAT: Final = 4
+"""Workflows are retained as a whole, and every call in a group keeps its position."""
+END_ERRORS_FORMAT: Final = 4
+"""Error filters also match errors such as WorkerLost, which describe a task whose handler raised nothing."""
+
+# ---- Format 5 (release 0.4.0) ----
+
+DURABLE_FORMAT: Final = 5
+"""Tasks can use checked replay, pause, and continue as new."""
+SIGNALS_FORMAT: Final = 5
+"""Tasks have mailboxes for signals."""
+REFERENCES_FORMAT: Final = 5
+"""A task or group is retained with the tasks whose step records refer to it."""
+SLICED_STEP_COPY_FORMAT: Final = 5
+"""A rerun copies a long step history in slices."""
+
+# ---- Format 6 (release 0.5.0) ----
+
+LIMITS_FORMAT: Final = 6
+"""Tasks and steps can use named limits."""
+HOOKS_FORMAT: Final = 6
+"""Workers can declare completion hooks."""
+VALUES_FORMAT: Final = 6
+"""Tasks can store values."""
+BATCHES_FORMAT: Final = 6
+"""Workers can claim batches."""
+FAIR_LIMITS_FORMAT: Final = 6
+"""Tasks that wait for a limit take turns by fair key."""
+COMPACT_TOMBSTONES_FORMAT: Final = 6
+"""Tombstones are stored in blocks, and record their queue."""
+FINISHED_BYTES_FORMAT: Final = 6
+"""Retention limits the size of finished tasks."""
+SMALL_SLICES_FORMAT: Final = 6
+"""An entry has a smaller read budget, more kinds of work count toward it, and cleanup has a budget of its own."""
+RUN_REFERENCES_FORMAT: Final = 6
+"""References cover large records and belong to a run, so continue-as-new keeps those that the task still needs."""
+KEYED_PROMISES_FORMAT: Final = 6
+"""A promise with a key is listed by its age, and its key can be used again once its value is deleted."""
+PROMISE_GROUPS_FORMAT: Final = 6
+"""A repeated group of promises must list its members in the same order."""
+SIGNAL_START_FORMAT: Final = 6
+"""A rejected signal-with-start submits nothing, and an unread one goes to the next holder of the unique key."""
+UNDO_HOLD_FORMAT: Final = 6
+"""A compensation waits while its step may still be running."""
+SCHEDULED_OPTIONS_FORMAT: Final = 6
+"""A schedule's task can have every option that the state's format supports."""
+SCHEDULE_PERMISSION_FORMAT: Final = 6
+"""An API key can have the ``schedule`` permission."""
+FAILURE_FACTS_FORMAT: Final = 6
+"""A failure reports why it is not retried as data."""
+MESSAGE_CODES_FORMAT: Final = 6
+"""The broker's error messages are stored as a code and fields."""
+
+# ---- Format 7 (release 0.6.0) ----
+
+MANIFESTS_FORMAT: Final = 7
+"""The broker stores the manifests of workers."""
