@@ -11,7 +11,7 @@ from tests.combination.circumstances import CIRCUMSTANCES
 from tests.combination.operations import OPERATIONS
 from tests.combination.rules import RULES
 from tests.combination.stages import ROOT
-from tests.repo.test_conventions import anchors
+from tests.repo.files import anchors
 
 
 @pytest.mark.parametrize("source", sorted({rule.source for rule in RULES}))

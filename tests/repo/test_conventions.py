@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shutil
 import subprocess
@@ -11,12 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.test_layers import parse
-
-ROOT = Path(__file__).parents[2]
-FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
-TEXTS = {".py", ".md", ".txt", ".toml", ".yml", ".yaml", ".json", ".sh", ".cfg", ""}
+from tests.repo.files import PAGES, ROOT, anchors, prose, texts
+from tests.repo.sources import parse
 
 # ---- Rules for tests ---------------------------------------------------------------------------------
 
@@ -31,6 +28,7 @@ REAL_TIME = [
     "tests/system/powerloss/*",
 ]  # real processes
 REAL_THREADS = [
+    "tests/unit/client/sync_support.py",  # Polls, with a timeout, for a thread of the client.
     "tests/unit/client/test_sync_client.py",  # Polls, with a timeout, for a thread of the client.
     "tests/unit/worker/process_handlers.py",  # Simulates a busy handler in a child process.
 ]
@@ -62,6 +60,33 @@ def test_sleeps_and_mocks_are_detected() -> None:
     assert not list(find_violations("tests/integration/cluster/x.py", "import time\ntime.sleep(1)"))
 
 
+def find_test_imports(text: str) -> list[str]:
+    """Return the names that the source imports from test modules."""
+    if not re.search(r"(?<!def )\btest_", text):  # Parsing every file would take several seconds.
+        return []
+    names = [
+        f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+    ]
+    return [name for name in names if re.search(r"\btest_", name)]
+
+
+def test_no_file_imports_a_test_module() -> None:
+    imports = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in sorted((ROOT / "tests").rglob("*.py"))
+        for name in find_test_imports(path.read_text(encoding="utf-8"))
+    ]
+    assert not imports, "move shared fixtures to a support module"
+
+
+@pytest.mark.parametrize("source", ["from a.test_b import c", "from a import (\n    test_b,\n)", "import a.test_b"])
+def test_imports_of_test_modules_are_detected(source: str) -> None:
+    assert find_test_imports(source)
+
+
 # ---- External references -----------------------------------------------------------------------------
 
 EXTERNAL_LOCATIONS = [
@@ -72,13 +97,6 @@ EXTERNAL_LOCATIONS = [
     "pythonhosted" + ".org",
     "npmjs" + ".org",
 ]
-
-
-def texts() -> list[Path]:
-    actual = [path for path in ROOT.iterdir() if path.is_file() and path.suffix in TEXTS and path.name != ".git"]
-    for directory in FOLDERS:
-        actual += [path for path in (ROOT / directory).rglob("*") if path.is_file() and path.suffix in TEXTS]
-    return sorted(path for path in actual if "__pycache__" not in path.parts)
 
 
 def test_no_file_refers_to_external_locations() -> None:
@@ -93,18 +111,6 @@ def test_no_file_refers_to_external_locations() -> None:
 
 
 # ---- Links and paths in the documentation ------------------------------------------------------------
-
-
-def prose(page: Path) -> str:
-    """Return the page's text without code blocks."""
-    return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
-
-
-def anchors(page: Path) -> set[str]:
-    """Return the anchors that repository hosts make for the page's headings, and those of its API entries."""
-    headings = re.findall(r"^#+ +(.+)$", prose(page), re.MULTILINE)
-    entries = set(re.findall(r"^::: (\S+)$", prose(page), re.MULTILINE))
-    return entries | {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
 def broken_links(page: Path) -> list[str]:

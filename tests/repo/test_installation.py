@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.test_conventions import PAGES, ROOT, texts
+from tests.repo.files import PAGES, ROOT, texts
 
 CLIENT = ROOT / "deploy" / "client"
 _PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]

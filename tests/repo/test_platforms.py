@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.test_layers import FILES, ROOT, parse
+from tests.repo.sources import FILES, ROOT, parse
 from tests.tools.platforms import UNIX_ONLY, run_mypy, runs_on
 
 PORTABILITY = "tq/portability.py"

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Any
 
 import attrs
 import pytest
 
+from tests.unit.config_cases import INVALID_CLUSTERS, INVALID_FILES, cluster, entry, load, load_errors
 from tq import config as c
 from tq.errors import ConfigError
 
@@ -19,21 +19,6 @@ KEYS = {
     for section, cls in c.SECTIONS.items()
     for field in attrs.fields(attrs.resolve_types(cls))
 }
-
-
-def load(tmp_path: Path, text: str = "", flags: dict[str, Any] | None = None, **environ: str) -> c.LoadedConfig:
-    file = tmp_path / "n1.toml"
-    file.write_text(text)
-    return c.load(file, environ, flags)
-
-
-def load_errors(tmp_path: Path, text: str = "", **environ: str) -> list[str]:
-    """Return the errors of an invalid configuration, without the heading line."""
-    with pytest.raises(ConfigError) as caught:
-        load(tmp_path, text, **environ)
-    first, *lines = caught.value.message.splitlines()
-    assert str(tmp_path / "n1.toml") in first
-    return [line.removeprefix("  ") for line in lines]
 
 
 def assert_mention(errors: list[str], *expected: tuple[str, ...]) -> None:
@@ -138,28 +123,6 @@ crashes_max = 0
         ("storage.synk", "sync?", "TQ_STORAGE__SYNK"),
         ('log.level = "warn"', "debug, info, warning, error", "TQ_LOG__LEVEL"),
     )
-
-
-INVALID_FILES = [
-    ("node = 5", ("[node]", "section")),
-    ("[[node]]\nid = 'a'", ("[node]", "section")),
-    ("[leases]\nlease_ms = 30000.0", ("leases.lease_ms = 30000.0", "integer", "milliseconds")),
-    ("[leases]\nlease_ms = true", ("leases.lease_ms = true", "integer")),
-    ("[leases]\nlease_ms = [1]", ("leases.lease_ms = [1]", "integer")),
-    ("[node]\nid = ''", ('node.id = ""', "1 to 128")),
-    ("[node]\nid = ' '", ('node.id = " "', "1 to 128")),
-    ("[node]\ndata_dir = ''", ('node.data_dir = ""', "directory")),
-    ("[cluster]\nprofile = 'slow'", ('cluster.profile = "slow"', "default, fast")),
-    ("[cluster]\nprofile = ['fast']", ("cluster.profile = ['fast']", "default, fast")),
-    ("[cluster]\nnane = 'x'", ("cluster.nane", "name?")),
-    ("[node]\nLISTEN = 'x'", ("node.LISTEN", "listen?")),
-    ("listen = 'x'", ("listen", "[node]")),
-    ("[leases]\nlease_ms = '30s'", ('leases.lease_ms = "30s"', "integer", "milliseconds")),
-    ("[storage]\nlog_keep_bytes = '1 GB'", ('storage.log_keep_bytes = "1 GB"', "integer", "(bytes)")),
-    ("[storage]\nx = 1", ("storage.x", "checkpoint_ms, log_keep_bytes, remote_disk, sync")),
-    ("[node]\nlisten = '127.0.0.1:9091'", ('node.metrics_listen = "127.0.0.1:9091"', "node.listen")),
-    ("[leases]\nlease_ms = 20000", ("leases.heartbeat_ms = 15000", "lease_ms (20000)", "session_ms (30000)")),
-]
 
 
 @pytest.mark.parametrize(("text", "terms"), INVALID_FILES)
@@ -301,30 +264,12 @@ def test_integer_limits_are_inclusive(tmp_path: Path, key: str) -> None:
 # ---- Clusters and TLS --------------------------------------------------------------------------------
 
 
-def entry(number: int, **more: object) -> str:
-    fields = {"id": f"n{number}", "peer": f"127.0.0.1:{7380 + number}", "client": f"127.0.0.1:{7370 + number}", **more}
-    return "{" + ", ".join(f"{key} = {value!r}" for key, value in fields.items()) + "}"
-
-
-def cluster(*entries: str, secret: str = "secret_file = 'secret'\n", node: str = "") -> str:
-    return f"[node]\n{node}\n[cluster]\n{secret}peers = [{', '.join(entries)}]\n"
-
-
 def test_cluster_section_is_loaded(tmp_path: Path) -> None:
     config = load(tmp_path, cluster(entry(1), entry(2), entry(3))).config
     assert [peer.id for peer in config.cluster.peers] == ["n1", "n2", "n3"]
     assert config.cluster.secret_file == str(tmp_path / "secret")
     assert config.client_address == "127.0.0.1:7371"
     assert c.Config().client_address == "127.0.0.1:7379"
-
-
-INVALID_CLUSTERS = [
-    (cluster(entry(1), entry(2)), ("cluster.peers", "2 nodes", "1, 3, 5 or 7")),
-    (cluster(entry(1), entry(2), entry(2)), ("cluster.peers", 'id = "n2"', "twice")),
-    (cluster(entry(1), entry(2), entry(3, client="127.0.0.1:7371")), ('client = "127.0.0.1:7371"', "twice")),
-    (cluster(entry(1), entry(2), entry(3), node="id = 'n9'"), ('node.id = "n9"', "cluster.peers")),
-    (cluster(entry(1), entry(2), entry(3), secret=""), ("cluster.secret_file",)),
-]
 
 
 @pytest.mark.parametrize(("text", "terms"), INVALID_CLUSTERS)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from syrupy.assertion import SnapshotAssertion
 
-from tests.unit.test_config import INVALID_CLUSTERS, INVALID_FILES, load_errors
+from tests.unit.config_cases import INVALID_CLUSTERS, INVALID_FILES, load_errors
 
 MORE_FILES = [
     "[node]\nlisten = 'nowhere'",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.integration.cluster.processes import TQ_COMMAND, Broker, Sandbox, start_all
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
+from tests.integration.upgrade.versions import SETTINGS, use_version
 
 
 class Cluster:

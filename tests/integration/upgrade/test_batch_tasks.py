@@ -5,7 +5,7 @@ import pytest
 from tests.integration.cluster.processes import ROOT
 from tests.integration.upgrade import batch_workload, released
 from tests.integration.upgrade.batch_workload import app, measure
-from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 
 
 @pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)

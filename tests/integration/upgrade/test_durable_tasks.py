@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.upgrade import released
 from tests.integration.upgrade.suspended import finish_orders, share_checked_order, suspend_orders
-from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
+from tests.integration.upgrade.versions import SETTINGS, use_version
 
 RELEASES = [release for release in released.RELEASES if release.has_steps]
 

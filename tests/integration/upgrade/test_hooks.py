@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from tests.integration.cluster.processes import ROOT, eventually, tq
-from tests.integration.cluster.replication.test_restore import config_of
+from tests.integration.cluster.replication.node_files import config_of
 from tests.integration.upgrade import hooked_echo, released
-from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 
 

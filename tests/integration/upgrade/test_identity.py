@@ -10,7 +10,7 @@ import pytest
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade import released
 from tests.integration.upgrade.identified_orders import EFFECTS, LEDGER
-from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
+from tests.integration.upgrade.versions import SETTINGS, use_version
 from tq import Client
 
 WAIT_S = 60

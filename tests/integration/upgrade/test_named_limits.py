@@ -5,7 +5,7 @@ import pytest
 from tests.integration.cluster.processes import ROOT
 from tests.integration.cluster.tasks import limited_app
 from tests.integration.upgrade import released
-from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 from tq.errors import Unsupported
 

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.integration.upgrade.test_upgrade import SETTINGS
+from tests.integration.upgrade.versions import SETTINGS
 from tq import Client
 from tq.model.divergence import Cause, Divergence
 from tq.model.enums import PAUSE

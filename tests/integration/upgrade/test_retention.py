@@ -10,7 +10,7 @@ import pytest
 from tests.integration.cluster.processes import Sandbox, tq
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 from tq.broker.offline import read_tasks, restore
 from tq.statemachine import format_version

@@ -8,11 +8,11 @@ import shlex
 import pytest
 
 from tests.integration.cluster.processes import Sandbox, eventually
-from tests.integration.cluster.replication.test_membership import add, nodes_of
+from tests.integration.cluster.replication.membership_commands import add, nodes_of
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster
-from tests.integration.upgrade.test_upgrade import WAIT_S
+from tests.integration.upgrade.versions import WAIT_S
 from tq import Client
 from tq.bench.processes import pause_while_alive
 

@@ -7,7 +7,7 @@ import pytest
 from tests.integration.cluster.processes import Sandbox, start_all
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
+from tests.integration.upgrade.versions import SETTINGS, use_version
 from tq import Client, InvalidRequest, Unsupported
 
 

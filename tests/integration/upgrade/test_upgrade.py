@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,41 +12,12 @@ import pytest
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all
 from tests.integration.upgrade import basic_workload, released, workflow_workload
 from tests.integration.upgrade.conftest import Old
+from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S, is_caught_up, read_digest, run, use_version
 from tq import Client, TaskSpec
 from tq.client.models import TaskInfo
 from tq.errors import Unsupported
-from tq.store.digest import state_digest
-from tq.store.lmdb_store import LmdbStore
-from tq.system import RealClock, RealDisk
 
-HERE = Path(__file__).parent
-SETTINGS = {
-    "limits": {"disk_free_min_bytes": 0},
-    "cluster": {"profile": "fast"},
-    "http": {},  # Release 0.1.0 rejects unknown settings.
-}
-WAIT_S = 60.0
 MIB = 1 << 20
-
-
-def use_version(broker: Broker, old: Old | None) -> None:
-    """Choose the version for the broker's next start. None selects the current code."""
-    broker.environ["PYTHONPATH"] = "" if old is None else str(old.code)
-    if old is None or old.release.has_workflows:
-        broker.environ["TQ_HTTP__LISTEN"] = ""
-    else:
-        broker.environ.pop("TQ_HTTP__LISTEN", None)
-
-
-def run(program: str, brokers: str, code: Path | None) -> str:
-    """Run a Python program to completion and return its output."""
-    paths = ":".join(map(str, filter(None, [code, HERE])))
-    process = subprocess.run(
-        [sys.executable, "-P", "-c", program, brokers], env={"PYTHONPATH": paths, "TQ_BROKERS": brokers},
-        capture_output=True, text=True, timeout=WAIT_S, check=False,
-    )  # fmt: skip
-    assert process.returncode == 0, process.stderr
-    return process.stdout
 
 
 def run_apps(sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
@@ -268,20 +236,3 @@ def test_new_log_format_waits_until_all_nodes_are_upgraded(sandbox: Sandbox, old
         use_version(old_node, None)
         old_node.start_ready()
         check_replication(n1)
-
-
-def is_caught_up(client: Client) -> bool:
-    nodes = client.cluster_status()["nodes"]
-    indexes = {node.get(name) for node in nodes for name in ("commit", "applied", "checkpointed")}
-    return len(indexes) == 1
-
-
-def read_digest(folder: Path, node: Broker) -> bytes:
-    """Return the digest of a stopped node's store, computed by the current code."""
-    copy = folder / f"{node.name}-copy"
-    shutil.copytree(node.data / "store", copy / "store")
-    store = LmdbStore.open(RealDisk(str(copy)), "store", RealClock())
-    try:
-        return state_digest(store.txn)
-    finally:
-        store.close()

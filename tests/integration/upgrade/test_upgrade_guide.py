@@ -16,7 +16,7 @@ from tests.integration.upgrade import busy_shop, released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster
 from tests.integration.upgrade.suspended import take_effects
-from tests.integration.upgrade.test_upgrade import WAIT_S, is_caught_up, read_digest, run
+from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
 from tq.statemachine.log_formats import (

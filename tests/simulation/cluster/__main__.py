@@ -18,12 +18,12 @@ import attrs
 import structlog
 
 from tests.simulation.cluster import (
-    test_broker_random,
-    test_cluster_random,
-    test_power_loss_journal,
-    test_power_loss_node,
-    test_raft_membership,
-    test_raft_random,
+    broker_scenario,
+    cluster_scenario,
+    journal_power_loss,
+    membership_scenario,
+    node_power_loss,
+    raft_scenario,
 )
 
 CRITICAL = 50
@@ -43,31 +43,31 @@ class Kind:
 
 
 def _cluster(seed: int) -> int:
-    test_cluster_random.play(seed)
+    cluster_scenario.play(seed)
     return 1
 
 
 def _group(seed: int) -> int:
-    test_raft_random.play(seed)
+    raft_scenario.play(seed)
     return 1
 
 
 def _growth(seed: int) -> int:
-    test_raft_membership.grow(seed)
+    membership_scenario.grow(seed)
     return 1
 
 
 def _broker(seed: int) -> int:
-    test_broker_random.run_seed(seed)
+    broker_scenario.run_seed(seed)
     return 1
 
 
 def _node(seed: int) -> int:
-    return test_power_loss_node.at_every_step(seed, late=seed % 2 == 1)
+    return node_power_loss.at_every_step(seed, late=seed % 2 == 1)
 
 
 def _journal(seed: int) -> int:
-    return test_power_loss_journal.at_every_step(seed, late=seed % 2 == 1)
+    return journal_power_loss.at_every_step(seed, late=seed % 2 == 1)
 
 
 def kinds() -> list[Kind]:

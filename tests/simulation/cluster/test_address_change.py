@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_broker_membership import add
-from tests.simulation.cluster.test_cluster_scripts import (  # noqa: F401 - a fixture
+from tests.simulation.cluster.membership_changes import add
+from tests.simulation.cluster.rebuilding import lose_disk, rebuilt
+from tests.simulation.cluster.scripting import (  # noqa: F401 - a fixture
     ScriptClient,
     _quiet,
     assert_replicas_equal,
     leader_and_followers,
 )
-from tests.simulation.cluster.test_rebuilt_brokers import lose_disk, rebuilt
 from tq.config import PeerEntry
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES

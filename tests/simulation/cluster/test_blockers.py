@@ -1,6 +1,7 @@
 """Explanations that depend on what only the leader knows."""
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, leader_and_followers, started, task_id
+from tests.simulation.cluster.scripting import ScriptClient, leader_and_followers, started
+from tests.unit.broker.rig import task_id
 from tq.protocol import messages as m
 
 

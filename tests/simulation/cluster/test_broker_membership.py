@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
+from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown, voters
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
 from tq import limits
 from tq.broker.cluster.format_gate import LEGACY_FORMAT
 from tq.broker.cluster_member import REMOVED_PEER_LINGER_MS
 from tq.broker.offline import rebuild
 from tq.config import PeerEntry
-from tq.errors import Backpressure, InvalidRequest, NotLeader, Unsupported
+from tq.errors import Backpressure, InvalidRequest, Unsupported
 from tq.protocol import messages as m
 from tq.raft.log.damage_messages import describe_removed_node
 from tq.raft.log.voter_lists import PATH, MemberState
@@ -21,51 +22,6 @@ from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.store.memory import MemoryStore
-
-READY_MS = limits.FOLLOWER_READY_MS
-
-
-def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
-    """Request a membership change, retrying like a client until there is a response."""
-    for _ in range(50):
-        try:
-            return (
-                ScriptClient(cluster, cluster.elect_among())
-                .call(m.ChangeCluster, kind, {"node": name, **arguments})
-                .answer
-            )
-        except (NotLeader, Backpressure):
-            cluster.run(100)
-    pytest.fail("never answered")
-
-
-def newcomers(cluster: SimCluster) -> list[str]:
-    """Return the nodes that are waiting to join and that the leader can reach."""
-    leader = cluster.leader()
-    if leader is None:
-        return []
-    join_requests = cluster.broker(leader).leadership.membership.join_requests
-    return sorted(entry.id for entry in join_requests.entries if join_requests.find_unreachable_from(entry.id) is None)
-
-
-def add(cluster: SimCluster, *names: str) -> None:
-    """Start new brokers and add them, as an operator does with ``tq cluster add``."""
-    for name in names:
-        cluster.add_host(name)
-        cluster.start(name)
-    cluster.run_until(lambda: newcomers(cluster) == sorted(names), 5_000, f"{names} wait")
-    for name in names:
-        change(cluster, "add", name)
-
-
-def voters(cluster: SimCluster) -> tuple[str, ...]:
-    leader = cluster.leader()
-    return () if leader is None else cluster.broker(leader).node.membership.voters
-
-
-def shown(cluster: SimCluster, name: str) -> dict[str, Any]:
-    status: dict[str, Any] = ScriptClient(cluster, name).call(m.ClusterStatus).status
-    return status
 
 
 def membership_statuses(status: dict[str, Any]) -> dict[str, str]:

@@ -11,6 +11,7 @@ from collections import Counter
 
 import pytest
 
+from tests.simulation.cluster.cluster_scenario import play
 from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
 from tq.model import cbor
@@ -39,15 +40,6 @@ def committed_commands(scenario: Scenario) -> set[Op]:
     commands = [command for data in entries for command in cbor.loads_entry(data)[2]]
     commands += [command[-1] for command in commands if command[0] == Op.AUDITED]
     return {Op(command[0]) for command in commands}
-
-
-def play(seed: int) -> Scenario:
-    """Run and check one seed. A failure reports the seed."""
-    try:
-        return play_scenario(seed)
-    except BaseException as error:
-        error.add_note(f"make sim KIND=cluster SEED={seed} RUNS=1 plays it again")
-        raise
 
 
 @pytest.mark.timeout(1_800)  # Allow for a busy machine

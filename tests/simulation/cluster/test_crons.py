@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal
 from tests.unit.broker.rig import cron_task
 from tq.model.enums import CRON_TIME_HEADER, PART_PAYLOAD
 from tq.protocol import messages as m

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, leader_and_followers
+from tests.simulation.cluster.scripting import ScriptClient, leader_and_followers
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 

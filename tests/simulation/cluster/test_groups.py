@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import (
+from tests.simulation.cluster.scripting import (
     ScriptClient,
     assert_replicas_equal,
     leader_and_followers,

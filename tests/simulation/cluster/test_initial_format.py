@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, started
-from tests.simulation.cluster.test_restored_cluster import restored
+from tests.simulation.cluster.restoring import restored
+from tests.simulation.cluster.scripting import ScriptClient, started
 from tq.broker.cluster.format_gate import FormatGate
 from tq.statemachine.log_formats import (
     FORMAT,

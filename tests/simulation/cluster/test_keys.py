@@ -7,7 +7,7 @@ from typing import Any, Literal
 import attrs
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
 from tests.unit.broker.rig import task, task_id
 from tq import config
 from tq.auth import api_keys

@@ -8,8 +8,8 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from tests.simulation.cluster.test_broker_membership import READY_MS, change, voters
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal
+from tests.simulation.cluster.membership_changes import READY_MS, change, voters
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal
 from tq import limits
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster

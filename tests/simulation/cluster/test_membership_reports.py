@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.test_broker_membership import READY_MS, add, change, newcomers, shown
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
+from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
 from tq.config import PeerEntry
 from tq.errors import InvalidRequest
 from tq.protocol import messages as m

@@ -5,13 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup, StateSource
-from tests.simulation.cluster.group_scenario import GroupScenario
+from tests.simulation.cluster.membership_scenario import grow
 from tq import limits
 from tq.errors import InvalidRequest
 
 READY_MS = limits.FOLLOWER_READY_MS
-SCENARIO_MS = 3_000
-SCENARIO_READY_MS = 500  # Short enough for several membership changes in each scenario
 
 
 def started(size: int = 1, seed: int = 1, **options: object) -> SimGroup:
@@ -250,15 +248,6 @@ def test_power_loss_and_permanent_failure_during_growth(steps):
 def test_membership_converges_after_faults_end():
     for seed in range(20):
         grow(seed)
-
-
-def grow(seed: int) -> None:
-    scenario = GroupScenario(seed, size=(1, 3, 1, 5)[seed % 4], ready_ms=SCENARIO_READY_MS)
-    try:
-        scenario.grow(SCENARIO_MS)
-    except BaseException as error:
-        error.add_note(f"make sim KIND=growth SEED={seed} RUNS=1 plays it again")
-        raise
 
 
 def test_membership_entry_is_truncated_during_sync():

@@ -5,54 +5,21 @@ The brokers use real handshakes. test_lost_disks.py tests the Raft layer in isol
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from tests.simulation.cluster.test_broker_membership import READY_MS, add, change, voters
-from tests.simulation.cluster.test_cluster_scripts import (
+from tests.simulation.cluster.membership_changes import READY_MS, add, change, voters
+from tests.simulation.cluster.rebuilding import lose_disk, rebuilt
+from tests.simulation.cluster.scripting import (
     ScriptClient,
     assert_replicas_equal,
     leader_and_followers,
     started,
 )
 from tests.unit.broker.rig import task_id
-from tq.broker.offline import rebuild
-from tq.errors import ConfigError, InvalidRequest, NotLeader
+from tq.errors import InvalidRequest
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
-from tq.sim.disk import SimDisk
 from tq.sim.synced_entries import SyncedEntries
-from tq.store.memory import MemoryStore
-
-
-def lose_disk(cluster: SimCluster, name: str) -> tuple[SimDisk, MemoryStore]:
-    """Give ``name`` an empty disk, and return its old disk and store."""
-    return cluster.hosts[name].lose_disk()
-
-
-def replace(cluster: SimCluster, script_client: ScriptClient, name: str, incarnation: bytes | None) -> Any:
-    """Request a node replacement, retrying like a client until there is a response."""
-    for _ in range(50):
-        try:
-            return script_client.call(m.ChangeCluster, "replace", {"node": name, "incarnation": incarnation}).answer
-        except NotLeader:
-            cluster.run(100)
-    pytest.fail("never answered")
-
-
-def rebuilt(cluster: SimCluster, script_client: ScriptClient, name: str) -> None:
-    """Rebuild a node, as an operator does with ``tq cluster rebuild``."""
-    host = cluster.hosts[name]
-    assert replace(cluster, script_client, name, None) == {}
-    incarnation, _ = rebuild.begin(host.disk, host.random.fork(), name)
-    with pytest.raises(ConfigError, match="being rebuilt"):
-        host.start()
-    host.disk.unlock()
-    answer = replace(cluster, script_client, name, incarnation)
-    assert replace(cluster, script_client, name, incarnation) == answer
-    rebuild.finish(host.disk, answer["cluster"], answer["members"], answer["index"])
-    cluster.start(name)
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])

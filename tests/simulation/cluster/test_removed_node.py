@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_broker_membership import add, change, newcomers
-from tests.simulation.cluster.test_cluster_scripts import ScriptClient
+from tests.simulation.cluster.membership_changes import add, change, newcomers
+from tests.simulation.cluster.scripting import ScriptClient
 from tq.broker.broker import DISMISS_DRAIN_MS
 from tq.broker.offline import rebuild
 from tq.errors import InvalidRequest, NotLeader

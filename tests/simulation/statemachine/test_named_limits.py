@@ -15,7 +15,7 @@ import pytest
 from tests.simulation.statemachine import indexes
 from tests.simulation.statemachine.harness import START_MS
 from tests.simulation.statemachine.model_formats import needed_format
-from tests.simulation.statemachine.test_everything import ReplicaPair
+from tests.simulation.statemachine.replica_pair import ReplicaPair
 from tq import limits
 from tq.model.enums import FINAL_STATES, Feature, Outcome, State
 from tq.model.named_limits import LimitUse, Settlement, uses_to_wire

@@ -10,7 +10,7 @@ import yaml
 
 from tests.system.deploy.containers import ROOT
 from tests.system.deploy.machines import blocks
-from tests.unit.cli.commands.test_config_init import init
+from tests.unit.cli.commands.config_files import init
 from tq.config import load
 
 HOSTS = ("broker1", "broker2", "broker3")

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, eventually
+from tests.system.hosts.machines import Machines
 from tests.system.hosts.network import Network, skip_reason
-from tests.system.hosts.test_membership import Machines
 from tq import Client, TaskSpec, limits
 from tq.errors import TqError
 from tq.observability.node_diagnostics import describe_copy_progress

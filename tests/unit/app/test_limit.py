@@ -3,31 +3,17 @@
 from __future__ import annotations
 
 import pickle
-from itertools import pairwise
 
 import anyio
 import pytest
 import trio
 
+from tests.unit.app.starts import Starts
 from tq import App, Fatal, Retry, Snooze, step
 from tq.errors import ConfigError, Conflict, InvalidRequest
 from tq.testing import inline, memory_broker
 
 each_runtime = pytest.mark.parametrize("runtime", ["def", "trio", "asyncio"])
-
-
-class Starts(list):
-    """The virtual times of some calls, in seconds after the first."""
-
-    def __init__(self, broker):
-        self._broker = broker
-
-    def note(self):
-        self.append(self._broker.now.timestamp())
-
-    @property
-    def gaps(self):
-        return [round(later - earlier) for earlier, later in pairwise(self)]
 
 
 def declare(app, runtime, body, name="job", **options):

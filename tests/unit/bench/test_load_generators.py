@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.client.fake_broker import FakeBroker, reply_created
-from tests.unit.client.test_sync_client import TASK
+from tests.unit.client.sync_support import TASK
 from tq.bench import load_generators
 from tq.model import task_spec
 from tq.protocol import messages as m

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tests.unit.broker.rig import task
-from tests.unit.broker.server.test_listen import Client, free_port, open_listener
+from tests.unit.broker.server.listener import Client, free_port, open_listener
 from tq import config
 from tq.auth import api_keys
 from tq.broker.bootstrap_responder import BootstrapResponder

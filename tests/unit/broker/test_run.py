@@ -19,8 +19,8 @@ import trio
 from structlog.testing import capture_logs
 
 from tests.unit.broker.rig import task, task_id
-from tests.unit.broker.server.test_health import exchange, get
-from tests.unit.broker.server.test_listen import Client, free_port
+from tests.unit.broker.server.http_client import exchange, get
+from tests.unit.broker.server.listener import Client, free_port
 from tq import config, system
 from tq.auth import api_keys
 from tq.broker import run

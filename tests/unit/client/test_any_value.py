@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
-from tests.unit.client.test_sync_client import TASK
+from tests.unit.client.sync_support import TASK
 from tq import AsyncClient, Client, GroupSpec, Retry, Session, TaskSpec, Unique
 from tq.client.filters import Filters
 from tq.client.operations.session import SessionOperations

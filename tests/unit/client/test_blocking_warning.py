@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from tests.unit.client.fake_broker import FakeBroker
-from tests.unit.client.test_sync_client import ID, TASK
+from tests.unit.client.sync_support import ID, TASK
 from tq import Client, InvalidState, WaitTimeout
 from tq.client.blocking_warning import enter_async_handler, exit_async_handler
 from tq.protocol import messages as m

@@ -7,10 +7,11 @@ import pickle
 from typing import Any
 
 import pytest
-from celery import Celery, chain
+from celery import chain
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.unit.client.celery_payloads import CELERY, ID, payload
 from tests.unit.client.fake_broker import FakeBroker
 from tq import Client, limits
 from tq.client import celery_tasks
@@ -18,16 +19,6 @@ from tq.client.decode import PREVIEW_CHARS_MAX, preview_arguments
 from tq.contrib.celery_transport.messages import decode_message
 from tq.errors import PermissionDenied, Unsupported, to_wire
 from tq.protocol import messages as m
-
-ID = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
-CELERY = Celery("t", set_as_current=False)
-
-
-def payload(args: Any = (), kwargs: Any = None, **options: Any) -> bytes:
-    """Build a message as Celery does, with the transport's field order."""
-    message = CELERY.amqp.as_task_v2(ID, "shop.add", args, kwargs or {}, **options)
-    written = {"headers": message.headers, "body": json.dumps(message.body), "properties": {"delivery_tag": ID}}
-    return json.dumps(written).encode()
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,8 @@ import pytest
 
 from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tests.unit.client.positions import Interrupted, in_own_thread, inject_at, interrupt, sample_positions
-from tests.unit.client.test_sync_client import ID, TASK, assert_no_client_thread, grant
+from tests.unit.client.responses import answer
+from tests.unit.client.sync_support import ID, TASK, assert_no_client_thread
 from tq import Client, TaskSpec
 from tq.client.core import ClientCore
 from tq.client.io import sync_driver
@@ -40,24 +41,6 @@ def call_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     if request.param != "alone":
         monkeypatch.setattr(ClientCore, "is_idle", False)
     return str(request.param)
-
-
-def answer(request: Any) -> Any:
-    """Respond to every request except GET."""
-    match request:
-        case m.SubmitTask():
-            return reply_created(request)
-        case m.RegisterWorker():
-            return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
-        case m.ClaimTask():
-            return m.ClaimReply(request.rid, 2, [grant(1)])
-        case m.Subscribe():
-            return m.SubscribeReply(request.rid, 8, True)
-        case m.Unsubscribe():
-            return m.UnsubscribeReply(request.rid)
-        case m.WaitTask():
-            return m.WaitReply(request.rid, 1, True, {**TASK, "state": "completed"})
-    return None
 
 
 def no_answer(client: Client) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_broker import FakeBroker
-from tests.unit.client.test_interrupted import answer
+from tests.unit.client.responses import answer
 from tq import Client, Retry, TaskSpec, Unique
 from tq.client import models
 from tq.client.specs import SpecTemplate

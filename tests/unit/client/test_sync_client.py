@@ -5,20 +5,18 @@ from __future__ import annotations
 import multiprocessing
 import os
 import socket
-import sys
 import threading
 import time
 import uuid
-from types import FrameType
 from typing import Any
 
 import pytest
 
 from tests.unit.client.fake_broker import CLOSE, FakeBroker, reply_created
+from tests.unit.client.sync_support import ID, TASK, assert_no_client_thread, grant
 from tq import Client, TaskSpec
 from tq.client import sync_client
 from tq.client.blocking_warning import CallerGone, call_for_coroutine
-from tq.client.io.sync_driver import SyncDriver
 from tq.errors import (
     Backpressure,
     BatchRefused,
@@ -35,26 +33,9 @@ from tq.errors import (
 )
 from tq.protocol import messages as m
 
-ID = bytes(range(16))
-TASK: dict[str, Any] = {"id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "pending"}
-
 
 def error(request: Any, exception: Exception) -> m.ErrorReply:
     return m.ErrorReply(request.rid, to_wire(exception))  # type: ignore[arg-type]
-
-
-def assert_no_client_thread() -> None:
-    """Wait for the I/O threads to exit. A thread runs a few more instructions after it signals its end."""
-    end_s = time.monotonic() + 10
-    while [
-        frame for frame in sys._current_frames().values() if _bottom(frame).f_code is SyncDriver._run_io_thread.__code__
-    ]:
-        assert time.monotonic() < end_s
-        time.sleep(0.001)
-
-
-def _bottom(frame: FrameType) -> FrameType:
-    return frame if frame.f_back is None else _bottom(frame.f_back)
 
 
 @pytest.mark.parametrize(
@@ -667,12 +648,6 @@ class Worker:
             case m.DeregisterWorker():
                 return m.DeregisterReply(request.rid, 4)
         raise AssertionError(request)
-
-
-def grant(number: int, fence: int = 7) -> list[Any]:
-    from tq.client.specs import encode
-
-    return [encode(TaskSpec("echo", b"p"), bytes([number]) * 16), 1, 0, fence, 30_000, None, None]
 
 
 def test_session_claims_reports_and_deregisters() -> None:

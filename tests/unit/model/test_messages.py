@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from tests.unit.model.test_task_spec import BAD_OPTIONS, ID, with_options
+from tests.unit.model.spec_cases import BAD_OPTIONS, ID, with_options
 from tq.errors import TqError
 from tq.model import cron, rates, task_spec
 from tq.model.task_options import Option

@@ -8,14 +8,9 @@ from typing import Any
 import attrs
 import pytest
 
-from tq.client.models import FailureGroup, History, QueueInfo, QueuePause, QueueSettings, WorkerInfo
+from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
+from tq.client.models import History, QueuePause, QueueSettings
 from tq.observability.diagnostics import list_problems
-
-NODE = {"id": "n1", "role": "leader", "reachable": True, "lag": 0, "version": "2.0"}
-HEALTHY_STATUS: dict[str, Any] = {"cluster": {"leader": "n1"}, "may_lose": 0, "nodes": [NODE]}
-WORKER = WorkerInfo("s", "w1", ("send",), ("mail",), 0, 1.0, 2.0, False, {}, {})
-MAIL = QueueInfo("mail", pending={"normal": 7}, oldest_ready_at=100.0, oldest_ready_age=1.0)
-DEAD = FailureGroup("mail", "send", "smtplib.Away", "shop/mail.py:send", 412, 3, 1.0, 9.0, "no answer", "id")
 
 
 def codes(status: Any = HEALTHY_STATUS, queues: Any = (), workers: Any = (WORKER,), failures: Any = ()) -> list[str]:
@@ -100,12 +95,6 @@ def test_a_retry_is_not_recommended_for_compensated_tasks(compensated: int, can_
 
 def test_urgent_problems_come_first() -> None:
     assert codes(queues=[attrs.evolve(MAIL, name="print")], failures=[DEAD]) == ["no_worker", "dead"]
-
-
-CHARGES = FailureGroup(
-    "pay", "charge", "shop.CardRefused", "shop/pay.py:charge", 700, 0, 1.0, 9.0, "no", "id", (90, 310, 300)
-)
-TYPO = attrs.evolve(MAIL, name="emial", pending={"normal": 2}, oldest_ready_at=0.5)
 
 
 def recent_history(**rates: tuple[float, float, float]) -> History:

@@ -6,30 +6,10 @@ from typing import Any
 
 import pytest
 
+from tests.unit.observability.sample_clusters import DOWN, GIB, THREE, cluster, copy
 from tq.observability.node_diagnostics import describe_membership, find_node_problems, format_headline
 
-GIB = 1 << 30
 EMPTY_IN_0_3_0 = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
-DOWN = {"reachable": False, "reason": "Connection refused"}
-
-
-def copy(
-    here: int = 0, whole: int | None = 10, speed: int | None = None, log: int = 0, left_s: int | None = None
-) -> Any:
-    return {
-        "bytes": here, "of_bytes": whole, "bytes_per_s": speed, "log_bytes_per_s": log,
-        "left_ms": None if left_s is None else left_s * 1000, "is_slow": log > (speed or 0),
-    }  # fmt: skip
-
-
-def cluster(*statuses: str, **overrides: dict[str, Any]) -> dict[str, Any]:
-    """Return the status of nodes n1, n2, … with these membership states. ``overrides`` sets fields by node ID."""
-    nodes: list[dict[str, Any]] = []
-    for number, one in enumerate(statuses, 1):
-        joining = None if one in ("votes", "leaves") else True
-        node = {"id": f"n{number}", "reachable": True, "standing": one, "joining": joining}
-        nodes.append(node | overrides.get(f"n{number}", {}))
-    return {"cluster": {"name": "tq", "leader": "n1", "term": 3, "answered_by": "n1"}, "may_lose": 1, "nodes": nodes}
 
 
 @pytest.mark.parametrize(
@@ -51,9 +31,6 @@ def cluster(*statuses: str, **overrides: dict[str, Any]) -> dict[str, Any]:
 )
 def test_membership_is_described(node: dict[str, Any], expected: str) -> None:
     assert describe_membership(node) == expected
-
-
-THREE = ("votes", "votes", "votes")
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.protocol.cases import UNKNOWN_REQUEST_TYPE
+from tests.unit.protocol.connection_pair import HELLO, HELLO_REPLY, ID, Event, Pair
 from tq import limits
 from tq.errors import BrokerUnavailable, InvalidRequest, ProtocolError, TqError, Unsupported, from_wire, to_wire
 from tq.model import cbor
@@ -17,47 +18,18 @@ from tq.protocol.connection import (
     BrokerConnection,
     ClientConnection,
     ConnectionClosed,
-    NeedData,
     RejectedRequest,
     State,
     Trigger,
 )
 from tq.protocol.frames import encode_frame
 
-ID = bytes(16)
-HELLO = m.Hello(0, 1, 1, "test")
-HELLO_REPLY = m.HelloReply(0, 1, [], {}, 1, ID, "n1", None, "tq", 1)
 GOAWAY = m.GoAway("stopping")
 FATAL = m.ErrorReply(None, to_wire(ProtocolError("no")))
-
-Event = m.Message | RejectedRequest | NeedData | ConnectionClosed
 
 
 def error(rid: int | None, cause: TqError) -> m.ErrorReply:
     return m.ErrorReply(rid, to_wire(cause))
-
-
-class Pair:
-    """A client and a broker connection that are joined in memory."""
-
-    def __init__(self, greeted: bool = True) -> None:
-        self.client = ClientConnection()
-        self.broker = BrokerConnection()
-        if greeted:
-            assert self.send_to_broker(HELLO) == HELLO
-            assert self.send_to_client(HELLO_REPLY) == HELLO_REPLY
-
-    def send_to_broker(self, message: m.Message) -> Event:
-        self.broker.receive_data(self.client.send(message))
-        return self.broker.next_event()
-
-    def send_to_client(self, message: m.Message) -> Event:
-        self.client.receive_data(self.broker.send(message))
-        return self.client.next_event()
-
-    @property
-    def states(self) -> tuple[State, State]:
-        return self.client.state, self.broker.state
 
 
 def test_connection_lifecycle() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.protocol.test_connection import Pair
+from tests.unit.protocol.connection_pair import Pair
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ClientConnection, ConnectionClosed, RejectedRequest

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from tests.unit.broker.rig import task
-from tests.unit.broker.server.test_listen import running
+from tests.unit.broker.server.listener import running
 from tq import limits
 from tq.broker.server import listen
 from tq.protocol import messages as m

@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
+from tests.unit.worker.in_process import Broker, Worker, stop, submit, until_ended
 from tests.unit.worker.jobs import create_context
 from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message
-from tests.unit.worker.test_worker import Broker, Worker, stop, submit, until_ended
 from tq import App
 from tq.client.sync_client import Client
 from tq.model.enums import COMPLETE, FAIL, RELEASE

@@ -18,6 +18,7 @@ from celery.canvas import Signature
 from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.result import AsyncResult, GroupResult
 
+from tests.integration.cluster.frameworks.celery_workers import start_worker
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, Sandbox, eventually, start_all
 from tq import Client
 from tq.auth import api_keys
@@ -29,14 +30,6 @@ MODULE = "tests.integration.cluster.frameworks.celery_shop"
 def make_worker(sandbox: Sandbox, broker: Broker, *arguments: str, name: str = "celery") -> Process:
     argv = [sys.executable, "-m", "celery", "-A", MODULE, "worker", "-l", "INFO", "-n", f"{name}@here", *arguments]
     return sandbox.process(name, argv, [ROOT], {"BROKER_URL": f"tq://{broker.address}"})
-
-
-def start_worker(worker: Process) -> Process:
-    """Start or restart a Celery worker, and wait until it is ready."""
-    expected_starts = worker.starts + 1
-    worker.start()
-    eventually("the worker is ready", lambda: worker.log.read_text().count(" ready.") == expected_starts, worker)
-    return worker
 
 
 @pytest.fixture(scope="module")

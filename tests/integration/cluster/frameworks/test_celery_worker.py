@@ -14,7 +14,7 @@ from amqp.exceptions import NotFound
 from celery import Celery
 from kombu import Queue
 
-from tests.integration.cluster.frameworks.test_celery_transport import start_worker
+from tests.integration.cluster.frameworks.celery_workers import start_worker
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, ProcessFailed, Sandbox, eventually
 from tq import Client
 from tq.auth import api_keys

@@ -17,7 +17,7 @@ from playwright.sync_api import Error, expect, sync_playwright
 
 from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, eventually, find_free_ports, start_all
-from tests.integration.cluster.web.test_web_pages import BROWSER_FLAGS
+from tests.integration.cluster.web.browser import BROWSER_FLAGS
 from tests.support.programs import program
 from tq import Client
 from tq.auth import api_keys

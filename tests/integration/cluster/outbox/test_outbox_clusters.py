@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
-from tests.integration.cluster.security.test_tls import issue
+from tests.integration.cluster.security.node_certificates import issue
 from tests.support.certificates import Signer
 from tq import Client, ClientMiddleware
 from tq.auth import api_keys

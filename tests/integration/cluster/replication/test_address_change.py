@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, find_free_ports, start_all
-from tests.integration.cluster.replication.test_rebuild import SETTINGS, config_of
+from tests.integration.cluster.replication.loaded_cluster import SETTINGS, config_of
 from tq import Client
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.tcp_proxy import TcpProxy
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all
-from tests.integration.cluster.replication.test_three_nodes import wait_for_leader
+from tests.integration.cluster.replication.leadership import wait_for_leader
 from tq import AsyncClient, Client, TaskSpec
 from tq.bench.tasks import NOOP
 

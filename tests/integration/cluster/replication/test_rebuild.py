@@ -3,49 +3,17 @@
 from __future__ import annotations
 
 import shutil
-import threading
-from pathlib import Path
 
-from tests.integration.cluster.processes import LOAD_PAUSE_S, Broker, Sandbox, eventually, start_all, tq
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
+from tests.integration.cluster.replication.loaded_cluster import SETTINGS, Load, config_of
 from tq import Client, TaskSpec
 from tq.broker.server.addresses import UNIX_SOCKET_NAME
-from tq.errors import TqError
-
-SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
-
-
-def config_of(node: Broker) -> Path:
-    return node.data.with_name(f"{node.name}.toml")
 
 
 def rebuild(node: Broker) -> str:
     completed = tq("cluster", "rebuild", "--config", str(config_of(node)), "--yes")
     assert completed.returncode == 0, completed.stderr
     return completed.stderr
-
-
-class Load:
-    """A thread that submits tasks until it is stopped. ``accepted`` contains the acknowledged IDs."""
-
-    def __init__(self, addresses: list[str]) -> None:
-        self.accepted: list[bytes] = []
-        self._addresses = addresses
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def _run(self) -> None:
-        with Client(self._addresses) as client:
-            while not self._stop.wait(LOAD_PAUSE_S):
-                try:
-                    self.accepted.append(client.submit("echo", b"x").id)
-                except TqError:
-                    continue  # A rejected submission, or one with an unknown outcome, is not counted.
-
-    def stop(self) -> list[bytes]:
-        self._stop.set()
-        self._thread.join()
-        return self.accepted
 
 
 def test_node_is_rebuilt_under_load_and_rejoins_the_quorum(sandbox: Sandbox) -> None:

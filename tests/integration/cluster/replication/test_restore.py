@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 import threading
-from pathlib import Path
 
-from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, Broker, Process, Sandbox, eventually, start_all, tq
+from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, Process, Sandbox, eventually, start_all, tq
+from tests.integration.cluster.replication.node_files import config_of
 from tq import Client
 from tq.errors import TqError
 
@@ -42,10 +42,6 @@ def marks(sandbox: Sandbox, event: str) -> dict[str, list[int]]:
     for path in sandbox.folder.glob(f"{event}-*"):
         fences[path.name.removeprefix(f"{event}-")] = [int(line.split()[2]) for line in path.read_text().splitlines()]
     return fences
-
-
-def config_of(node: Broker) -> Path:
-    return node.data.with_name(f"{node.name}.toml")
 
 
 def start_workers(sandbox: Sandbox, addresses: str) -> list[Process]:

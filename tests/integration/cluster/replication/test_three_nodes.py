@@ -17,6 +17,7 @@ import pytest
 
 from cluster.tcp_proxy import TcpProxy
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
+from tests.integration.cluster.replication.leadership import wait_for_leader
 from tq import Client, Retry
 from tq.client.specs import TaskSpec
 from tq.errors import TqError
@@ -74,18 +75,6 @@ def cluster(shared_cluster: Cluster) -> Cluster:
 @pytest.fixture
 def nodes(cluster: Cluster) -> list[Broker]:
     return cluster.nodes
-
-
-def wait_for_leader(nodes: list[Broker]) -> Broker:
-    """Wait until exactly one node is the leader, and return it."""
-    leaders: list[Broker] = []
-
-    def condition() -> bool:
-        leaders[:] = [node for node in nodes if node.alive and node.is_leader()]
-        return len(leaders) == 1
-
-    eventually("one node is the leader", condition, next(node for node in nodes if node.alive))
-    return leaders[0]
 
 
 def addresses(nodes: list[Broker]) -> list[str]:

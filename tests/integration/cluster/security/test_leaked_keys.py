@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.integration.cluster.processes import Sandbox, tq_within
-from tests.integration.cluster.security.test_permissions import PAGES, ROWS, Shop
+from tests.integration.cluster.security.endpoints import PAGES, ROWS, Shop
 from tq.auth import api_keys
 from tq.system import RealRandom
 from tq.web.api.routes import OPERATIONS_BY_NAME

@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
-from pathlib import Path
 
 from tests.integration.cluster.processes import Broker, Sandbox, Wire, eventually
+from tests.integration.cluster.security.node_certificates import issue
 from tests.support.certificates import Signer
 from tq.protocol import messages as m
 
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
-
-
-def issue(signer: Signer, folder: Path, name: str) -> dict[str, str]:
-    """Issue a certificate and return the node's ``[tls]`` section. Reissuing overwrites the same files."""
-    files = {"ca_file": str(folder / f"{name}-ca"), "cert_file": str(folder / f"{name}-cert"), "key_file": str(folder / f"{name}-key")}  # fmt: skip
-    for source, file in zip((signer.ca_file, *signer.pair("127.0.0.1")), files.values(), strict=True):
-        shutil.copy(source, file)
-    return {**files, "clients": "true"}
 
 
 def may_lose(node: Broker, signer: Signer) -> int:

@@ -7,8 +7,8 @@ import os
 import pytest
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, eventually, start_all
+from tests.integration.cluster.tasks.failover import Cluster
 from tests.integration.cluster.tasks.hook_tasks import convert
-from tests.integration.cluster.tasks.test_workflows import Cluster
 from tq import Client, PermissionDenied
 
 MODULE = "tests.integration.cluster.tasks.hook_tasks"

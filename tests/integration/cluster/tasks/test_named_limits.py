@@ -1,7 +1,7 @@
 """Named limits with three real nodes, and a worker whose tasks and steps run in child processes."""
 
 from tests.integration.cluster.processes import ROOT, eventually, start_all
-from tests.integration.cluster.replication.test_three_nodes import wait_for_leader
+from tests.integration.cluster.replication.leadership import wait_for_leader
 from tests.integration.cluster.tasks import limited_app
 
 

@@ -13,7 +13,8 @@ from uuid import uuid4
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox, eventually, start_all
+from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, eventually, start_all
+from tests.integration.cluster.tasks.failover import Cluster
 from tq import After, Client, GroupSpec, TaskSpec
 
 TASKS = 10_000 if os.environ.get("TQ_LONG") else 600
@@ -22,28 +23,6 @@ GROUP_SIZE = 10
 PARENT_WINDOW = 60  # A task's parents are chosen from this many recent tasks and groups.
 LIMIT = 3
 FAILOVERS = 10 if os.environ.get("TQ_LONG") else 3  # The number of leaders to kill while a schedule is running.
-
-
-@attrs.frozen
-class Cluster:
-    sandbox: Sandbox
-    nodes: list[Broker]
-
-    @property
-    def addresses(self) -> str:
-        return ",".join(node.address for node in self.nodes)
-
-    def kill_leader(self) -> Broker:
-        """Kill the leader with SIGKILL, and return it."""
-        leaders: list[Broker] = []
-
-        def condition() -> bool:
-            leaders[:] = [node for node in self.nodes if node.alive and node.is_leader()]
-            return len(leaders) == 1
-
-        eventually("one node is the leader", condition, next(node for node in self.nodes if node.alive))
-        leaders[0].kill()
-        return leaders[0]
 
 
 @pytest.fixture(scope="module")

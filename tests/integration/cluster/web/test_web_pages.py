@@ -16,8 +16,9 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
+from tests.integration.cluster.web.browser import BROWSER_FLAGS
 from tests.support.programs import program
-from tests.unit.client.test_celery_tasks import payload
+from tests.unit.client.celery_payloads import payload
 from tq import Client, GroupSpec, TaskSpec
 from tq.client.operations.streams import Part, encode_part
 from tq.client.specs import encode
@@ -26,8 +27,6 @@ from tq.model.divergence import Cause, Divergence
 from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
 
-BROWSER_FLAGS = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
-"""Flags that stop the browser from making its own network requests."""
 HOSTILE = '<img src=x onerror="document.title=1"><script>document.title=2</script>'
 SCREENS = [
     "/",

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import structlog
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import BrokerRig
 from tq import config, limits
 from tq.auth import api_keys

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded
+from tests.unit.broker.authn.guarded import ADMIN, Guarded
 from tests.unit.broker.rig import Peer
 from tq.auth import passwords
 from tq.broker.authn.password_check import PENDING_MAX, QUEUE_TIMEOUT_MS, PasswordChecker

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import make_key
-from tests.unit.broker.handlers.test_bulk_jobs import ADMIN, Guarded
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import Peer, task, task_id
 from tq import limits
 from tq.errors import TqError

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import Guarded
-from tests.unit.broker.handlers.test_dispatch import REQUESTS
+from tests.unit.broker.authn.guarded import Guarded
+from tests.unit.broker.handlers.requests import REQUESTS
 from tests.unit.broker.rig import connect_with_task
 from tq.auth.permissions import ALL, NAMES, NONE, Permission
 from tq.broker.core.principal import Principal

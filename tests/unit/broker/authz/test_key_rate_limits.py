@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import task
 from tq.broker.authz.authorization import KeyRateLimiter
 from tq.errors import RateLimited

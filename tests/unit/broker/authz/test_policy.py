@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import Peer, cron_task, fail, task, task_id
 from tq.errors import from_wire
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Retry

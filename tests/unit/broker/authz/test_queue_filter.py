@@ -8,26 +8,14 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
-from tests.unit.broker.rig import Peer, task, task_id
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
+from tests.unit.broker.authz.restricted import OTHER, VISIBLE, Both
+from tests.unit.broker.rig import task, task_id
 from tq.errors import InvalidRequest, NotFound, PermissionDenied, SessionLost, from_wire
 from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode, promise_id
 from tq.protocol import messages as m
 from tq.statemachine import stored_text
-
-VISIBLE, OTHER = task_id(1), task_id(2)
-
-
-class Both:
-    """Task 1 is in the queue mail.a, and task 2 is in the queue secret."""
-
-    def __init__(self) -> None:
-        self.rig = Guarded()
-        self.admin = self.rig.connect_with_key(ADMIN)
-        self.admin.submit(task(1, queue="mail.a"), task(2, queue="secret", unique=("u", 1), idempotency_key="k"))
-        key = make_key(self.admin, "ana", "submit", "read", "work", "operate", queues=["mail.*"])
-        self.ana: Peer = self.rig.connect_with_key(key)
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import make_key
-from tests.unit.broker.authz.test_queue_filter import OTHER, VISIBLE, Both
+from tests.unit.broker.authn.guarded import make_key
+from tests.unit.broker.authz.restricted import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import note_prefix
 from tq.broker.leader.services import incremental

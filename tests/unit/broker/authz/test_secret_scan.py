@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, create, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, create, make_key
 from tests.unit.broker.rig import cron_task, task, task_id
 from tq.auth import api_keys
 from tq.errors import InvalidRequest, NotFound, from_wire

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from tests.unit.broker.core.test_requester import Plain
+from tests.unit.broker.core.plain_requester import Plain
 from tq.broker.cluster.forwarding_notices import FIRST_DELAY_MS, NOTICES_PER_S, REPEAT_MS_MIN, ForwardingNotices
 from tq.broker.core.deadlines import Deadlines
 from tq.broker.core.routing import LeaderState

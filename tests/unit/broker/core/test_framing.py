@@ -38,7 +38,7 @@ def test_buffered_requests_are_handled_in_time_slices():
 
 
 async def test_driver_resumes_buffered_requests(monkeypatch):
-    from tests.unit.broker.server.test_listen import running
+    from tests.unit.broker.server.listener import running
 
     monkeypatch.setattr(framing, "TURN_S", 0.0)
     async with running() as run:

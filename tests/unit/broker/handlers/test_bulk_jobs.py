@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import BrokerRig, Peer, connect_with_task, task, task_id
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied

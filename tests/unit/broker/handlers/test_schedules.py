@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import cron_task
 from tq.auth.permissions import ROLES, names_of
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied

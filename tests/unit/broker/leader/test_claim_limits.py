@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.leader.test_claims import fed, parked_workers
+from tests.unit.broker.leader.parked_claims import fed, parked_workers
 from tests.unit.broker.rig import BrokerRig, complete, id_of, task, task_id
 from tq.protocol import messages as m
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.leader.parked_claims import fed, parked_workers
 from tests.unit.broker.rig import BrokerRig, complete, id_of, release, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
@@ -18,21 +19,6 @@ from tq.sim.random import SeededRandom
 @pytest.fixture
 def rig() -> BrokerRig:
     return BrokerRig()
-
-
-def parked_workers(rig, count, n=1, wait_ms=20_000, types=("work",), queues=("default",), first=101):
-    """Return workers with one parked claim each, as ``(peer, session, rid)``."""
-    members = []
-    for number in range(first, first + count):
-        peer = rig.connect()
-        session = peer.register(number, types, queues)
-        members.append((peer, session, peer.send_claim(session, 1, n, wait_ms)))
-        rig.settle()
-    return members
-
-
-def fed(members):
-    return [number for number, (peer, _, rid) in enumerate(members) if peer.has_reply(rid)]
 
 
 def test_ready_task_is_granted_immediately(rig):

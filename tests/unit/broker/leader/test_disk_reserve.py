@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.broker.leader.test_disk_watch import Use
+from tests.unit.broker.leader.disk_use import Use
 from tq.broker.leader.disk_watch import TIGHT_BYTES, DiskReserve, DiskWatch
 from tq.limits import MIB
 from tq.sim.clock import VirtualClock

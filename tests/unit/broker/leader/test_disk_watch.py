@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
+from tests.unit.broker.leader.disk_use import Use
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id, with_limits
 from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, TIGHT_BYTES, DiskWatch
 from tq.errors import DiskFull
@@ -13,14 +14,6 @@ from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
 from tq.statemachine.commands import Purge, Report, Submit
-
-
-class Use:
-    def __init__(self, reusable=0, log=0, coming=0, dirty=0):
-        self.reusable_bytes, self.compactable_log_bytes, self.coming, self.dirty_bytes = reusable, log, coming, dirty
-
-    def pending_bytes(self, taken_bytes):
-        return self.coming
 
 
 def measure(watch, clock, disk, free):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.leader.test_claims import fed, parked_workers
+from tests.unit.broker.leader.parked_claims import fed, parked_workers
 from tests.unit.broker.rig import BrokerRig, id_of, task
 from tq.model.named_limits import AcquireOutcome, LimitUse, Settlement
 from tq.model.positions import GRANT_FENCE

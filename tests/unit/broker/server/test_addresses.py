@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.server.test_listen import free_port
+from tests.unit.broker.server.listener import free_port
 from tq.broker.server import addresses
 from tq.config import Config, NodeSection, TlsSection
 from tq.errors import ConfigError

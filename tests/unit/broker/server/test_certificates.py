@@ -12,8 +12,8 @@ import structlog.testing
 
 from tests.support.certificates import Signer
 from tests.unit.broker.rig import CONFIG
-from tests.unit.broker.server.test_listen import running
-from tests.unit.broker.server.test_listen_tls import connect
+from tests.unit.broker.server.listener import running
+from tests.unit.broker.server.tls_client import connect
 from tq.broker.server.certificates import CertificateMonitor
 from tq.broker.server.tls import ClientTls
 from tq.config import Config, TlsSection

@@ -13,7 +13,8 @@ import pytest
 import trio
 
 from tests.support.certificates import Signer
-from tests.unit.broker.server.test_listen import free_port, open_listener
+from tests.unit.broker.server.http_client import exchange, get
+from tests.unit.broker.server.listener import free_port, open_listener
 from tq import config
 from tq.auth.permissions import ALL_QUEUES
 from tq.broker.server import health
@@ -42,24 +43,6 @@ async def serving(listener: Any = None, pages: health.HealthEndpoints | None = N
             )
             yield port
             nursery.cancel_scope.cancel()
-
-
-async def exchange(port: int, request: bytes) -> bytes:
-    stream = await trio.open_tcp_stream("127.0.0.1", port)
-    async with stream:
-        await stream.send_all(request)
-        answer = b""
-        with trio.fail_after(30):
-            try:
-                while data := await stream.receive_some(65_536):
-                    answer += data
-            except trio.BrokenResourceError:
-                pass
-        return answer
-
-
-def get(path: str, method: str = "GET") -> bytes:
-    return f"{method} {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
 
 
 @pytest.mark.parametrize(

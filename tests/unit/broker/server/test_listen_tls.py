@@ -17,7 +17,8 @@ import trio.testing
 
 from tests.support.certificates import Signer
 from tests.unit.broker.rig import CONFIG, task, task_id
-from tests.unit.broker.server.test_listen import Client, Running, eventually, running
+from tests.unit.broker.server.listener import Running, eventually, running
+from tests.unit.broker.server.tls_client import connect
 from tq import limits
 from tq.broker.server.connection_limits import ConnectionLimits
 from tq.broker.server.tls import ClientTls
@@ -48,14 +49,6 @@ def handshake(port: int, context: ssl.SSLContext, host: str) -> None:
     """Run a handshake as most clients do, sending an alert if it fails."""
     with socket.create_connection(("127.0.0.1", port)) as sock:
         context.wrap_socket(sock, server_hostname=host)
-
-
-async def connect(run: Running, context: ssl.SSLContext) -> Client:
-    plain = await trio.open_tcp_stream("127.0.0.1", run.port)
-    run.streams.append(plain)
-    client = Client(trio.SSLStream(plain, context, server_hostname="127.0.0.1", https_compatible=True))
-    await client.call(m.Hello, 1, 1, "test")
-    return client
 
 
 async def test_task_round_trip_over_tls(signer: Signer) -> None:

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import shutil
-import time
 from pathlib import Path
 
 import pytest
 
+from tests.unit.cli.commands.config_files import init
 from tests.unit.cli.fake import FakeClient, run
 from tq.config import load
 
 HOSTS = ["broker1", "broker2", "broker3"]
 EXAMPLE = Path(__file__).parents[4] / "deploy" / "config" / "three.toml"
-
-
-def init(folder: Path, *hosts: str) -> tuple[int, str]:
-    options = [host if host.startswith("--") else f"--host={host}" for host in hosts]
-    result = run(FakeClient(), "config", "init", str(folder), *options, now=time.time)
-    return result.exit_code, result.stderr
 
 
 @pytest.mark.parametrize("hosts", [["10.0.0.1"], HOSTS], ids=len)

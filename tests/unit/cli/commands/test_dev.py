@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cli.commands.test_events import event
+from tests.unit.cli.commands.sample_events import event
 from tests.unit.cli.fake import ID, FakeClient, run
 from tq.cli.commands.dev import LINES_PER_SECOND_MAX, EventReporter, write_cluster_config
 from tq.config import load

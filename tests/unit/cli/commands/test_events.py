@@ -7,18 +7,13 @@ from typing import Any
 
 import pytest
 
+from tests.unit.cli.commands.sample_events import event
 from tests.unit.cli.fake import ID, FakeClient, FakeEvents, run
 from tq.cli.commands import events
 from tq.cli.output.watch import IDLE_CHECK_S
-from tq.client.models import Page, TaskEvent
+from tq.client.models import Page
 from tq.errors import BrokerUnavailable
 from tq.model.enums import EVENT_KINDS
-
-
-def event(index: int, kind: str = "started", **fields: Any) -> TaskEvent:
-    defaults = {"id": ID, "time": 1.5, "queue": "default", "type": "echo", "fence": 7}
-    return TaskEvent(index, 0, kind, **{**defaults, **fields})
-
 
 SOME = [
     event(9),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.unit.cli.commands.test_queues import QUEUES, lines, table
+from tests.unit.cli.commands.sample_queues import QUEUES, lines, table
 from tests.unit.cli.fake import FakeClient, run
 from tq.cli.commands import queue_depth as d
 

@@ -8,15 +8,11 @@ from typing import Any
 import attrs
 import pytest
 
+from tests.unit.cli.commands.sample_queues import QUEUES, lines, table
 from tests.unit.cli.fake import FakeClient, run
 from tq.client.models import QueueInfo, QueuePause, QueueSettings
 from tq.client.specs import Retry
 
-QUEUES = [
-    QueueInfo("mail", pending={"low": 1, "normal": 2, "high": 5}, running=3, oldest_ready_age=422.0),
-    QueueInfo("images", pending={"normal": 80}, scheduled=4, oldest_ready_age=3.0),
-    QueueInfo("idle"),
-]
 SET = QueueInfo(
     "mail",
     pending={"normal": 2},
@@ -28,15 +24,6 @@ SET = QueueInfo(
         retry=Retry(max_attempts=8),
     ),
 )
-
-
-def lines(text: str) -> list[str]:
-    return [line.rstrip() for line in text.splitlines()]
-
-
-def table(text: str) -> list[dict[str, str]]:
-    header, *rest = [line.split("\t") for line in text.splitlines()]
-    return [dict(zip(header, line, strict=True)) for line in rest]
 
 
 # ---- queues --------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.app.custom_codecs import Randomized
-from tests.unit.contrib.outbox.test_outbox import broker, connection, rows, url
+from tests.unit.contrib.outbox.fixtures import broker, connection, rows, url
 from tq import App
 from tq.contrib.outbox import Relay, outbox
 

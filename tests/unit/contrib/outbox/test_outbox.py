@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,54 +13,19 @@ import sqlalchemy
 import trio
 from sqlalchemy.orm import Session
 
-from tq import App, Client, InvalidRequest, group
-from tq.contrib.outbox import Relay, admin, create_tables, outbox, statements
+from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
+from tq import Client, InvalidRequest, group
+from tq.contrib.outbox import Relay, admin, outbox, statements
 from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
-from tq.testing import MemoryBroker, memory_broker
+from tq.testing import MemoryBroker
 
-app = App()
-
-
-@app.task
-def double(number: int) -> int:
-    return 2 * number
+__all__ = ["broker", "connection", "url"]
 
 
 @app.task
 def total(numbers: list[int]) -> int:
     return sum(numbers)
-
-
-@pytest.fixture
-def url(tmp_path: Path) -> str:
-    sqlite_url = f"sqlite:///{tmp_path}/shop.db"
-    create_tables(sqlite_url)
-    return sqlite_url
-
-
-@pytest.fixture
-def connection(url: str) -> Iterator[sqlite3.Connection]:
-    connection = sqlite3.connect(url.removeprefix("sqlite:///"))
-    yield connection
-    connection.close()
-
-
-@pytest.fixture
-def broker() -> Iterator[MemoryBroker]:
-    with memory_broker() as broker:
-        broker.use(app)
-        yield broker
-
-
-def arguments(broker: MemoryBroker) -> list[bytes | None]:
-    tasks = broker.client.list(oldest_first=True).tasks
-    return [broker.client.get(task.id).payload for task in tasks]
-
-
-def rows(connection: sqlite3.Connection) -> int:
-    count: int = connection.execute("SELECT COUNT(*) FROM tq_outbox").fetchone()[0]
-    return count
 
 
 # ---- writing -------------------------------------------------------------------------------------------

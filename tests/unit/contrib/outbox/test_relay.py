@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.integration.cluster.processes import tq_within
-from tests.unit.contrib.outbox.test_outbox import app, arguments, broker, connection, double, rows, url
+from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import ClientMiddleware
 from tq.contrib.outbox import Relay, admin, create_tables, outbox, relay
 from tq.contrib.outbox.tables import open_database, redact_url

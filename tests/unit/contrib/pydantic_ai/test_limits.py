@@ -10,7 +10,7 @@ from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.models.wrapper import WrapperModel
 
-from tests.unit.app.test_limit import Starts
+from tests.unit.app.starts import Starts
 from tq import App, Retry, Snooze
 from tq.contrib.pydantic_ai import Steps
 from tq.testing import memory_broker

@@ -5,42 +5,16 @@ import itertools
 import attrs
 import pytest
 
+from tests.unit.raft.membership.forming_group import IDS, PAIRS, Group, restored
 from tq.errors import ConfigError, DataDamaged, StorageFailed
 from tq.raft.log.damage_messages import KEEP_DIRECTORY_ADVICE, describe_cluster_mismatch, describe_replaced_directory
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.voter_lists import load
-from tq.raft.membership.bootstrap import FILE_NAME, Identity, begin_restoring, finish_restoring
+from tq.raft.membership.bootstrap import FILE_NAME, Identity
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.peer_connection import Rejection
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
-
-IDS = ["n1", "n2", "n3"]
-PAIRS = [("n1", "n2"), ("n1", "n3"), ("n2", "n3")]
-
-
-class Group:
-    """Nodes with simulated disks that contact each other only through ``meet``."""
-
-    def __init__(self, ids: list[str] = IDS) -> None:
-        self.ids = ids
-        self.disks = {id: SimDisk() for id in ids}
-        self.random = SeededRandom(1)
-        self.nodes = {id: self.open(id) for id in ids}
-
-    def open(self, id: str, has_journal: bool = False) -> Identity:
-        return Identity(self.disks[id], self.random, node_id=id, peers=self.ids, has_journal=has_journal)
-
-    def restart(self, id: str) -> Identity:
-        self.disks[id].power_loss(self.random)
-        self.nodes[id] = self.open(id)
-        return self.nodes[id]
-
-    def meet(self, one: str, other: str) -> tuple[Rejection | None, Rejection | None]:
-        """Let two nodes check each other's identity, and return both results."""
-        first, second = self.nodes[one], self.nodes[other]
-        first_ident, second_ident = first.build_ident(), second.build_ident()
-        return first.validate_peer(second_ident), second.validate_peer(first_ident)
 
 
 def test_single_node_bootstraps_immediately() -> None:
@@ -260,20 +234,6 @@ def test_bootstrap_survives_power_loss_at_any_step() -> None:
 
 
 # ---- bootstrap with a restored directory ---------------------------------------------------------------
-
-
-def restored(*ids: str) -> Group:
-    """Create restored directories for the given nodes. The other nodes are empty."""
-    group = Group()
-    for id in ids:
-        group.disks[id] = SimDisk()
-        begin_restoring(group.disks[id], group.random, id)
-        with pytest.raises(ConfigError, match=r"interrupted.*`tq restore`"):
-            group.open(id, has_journal=True)
-        group.disks[id].make_directory("raft")
-        finish_restoring(group.disks[id], 1_000)
-        group.nodes[id] = group.open(id, has_journal=True)
-    return group
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(PAIRS)))

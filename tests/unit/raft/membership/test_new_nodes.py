@@ -6,20 +6,12 @@ from contextlib import suppress
 
 import pytest
 
-from tests.unit.raft.membership.test_bootstrap import PAIRS, Group
-from tq.raft.log.voter_lists import MemberRecord, MembershipList, load
+from tests.unit.raft.membership.forming_group import PAIRS, Group
+from tests.unit.raft.membership.placement import place
+from tq.raft.log.voter_lists import load
 from tq.sim.disk import PowerLoss
 
 CLUSTER = b"c" * 16
-
-
-def place(group: Group, name: str) -> MembershipList:
-    """Return the membership list of n9's cluster after it has admitted ``name``."""
-    records = {
-        "n9": MemberRecord(b"9" * 16, 0),
-        name: MemberRecord(group.nodes[name].build_ident().incarnation or b"", 7),
-    }
-    return MembershipList(7, ("n9",), records)
 
 
 def test_waiting_node_never_bootstraps() -> None:

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.unit.raft.membership.test_bootstrap import IDS, PAIRS, Group, restored
-from tests.unit.raft.membership.test_new_nodes import place
+from tests.unit.raft.membership.forming_group import IDS, PAIRS, Group, restored
+from tests.unit.raft.membership.placement import place
 from tq.errors import ConfigError, DataDamaged
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.membership.other_clusters import FILE_NAME

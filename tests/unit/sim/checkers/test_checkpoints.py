@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.sim.checkers.test_history import Line, change, claim, f, rules, submit
+from tests.unit.sim.checkers.histories import Line, change, claim, f, rules, submit
 
 
 def keep(op: int, start: int, fence: int, number: int, data: str | None, answer: str | None = "applied") -> list[Line]:

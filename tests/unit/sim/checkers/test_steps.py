@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.sim.checkers.test_history import Line, change, claim, f, report, rules, submit
+from tests.unit.sim.checkers.histories import Line, change, claim, f, report, rules, submit
 
 
 def remember(

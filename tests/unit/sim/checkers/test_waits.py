@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.sim.checkers.test_history import Line, rules, submit
+from tests.unit.sim.checkers.histories import Line, rules, submit
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.enums import Outcome
 from tq.sim.checkers.waits import find_missed_wakeups

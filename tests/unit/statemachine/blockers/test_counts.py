@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tests.unit.statemachine.blockers.test_find import set_queue
+from tests.unit.statemachine.blockers.queue_settings import set_queue
 from tests.unit.statemachine.driver import START_MS, CountingTxn, Driver, id_of
 from tests.unit.statemachine.limits.limit_driver import LimitDriver, use
 from tq.statemachine import commands as c

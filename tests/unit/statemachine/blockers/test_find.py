@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from tests.unit.statemachine.blockers.queue_settings import set_queue
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.model import rates
 from tq.model.enums import State
@@ -22,10 +23,6 @@ NEXT = kinds.Queued(0, is_more=False)
 def blockers(d, n, draining=()):
     task = t.unpack(id_of(n), d.txn.get(Table.TASKS, id_of(n)))
     return find_blockers(d.txn, task, d.now_ms, Workers(d.txn, lambda session: session in draining))
-
-
-def set_queue(d, **settings):
-    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [list(pair) for pair in settings.items()]))
 
 
 def test_worker_needs_both_the_queue_and_the_type():

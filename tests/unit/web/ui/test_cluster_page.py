@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from tests.unit.observability.test_node_diagnostics import DOWN, GIB, THREE, cluster, copy
+from tests.unit.observability.sample_clusters import DOWN, GIB, THREE, cluster, copy
 from tq.model.enums import NODE_KEYS
 from tq.observability.diagnostics import list_problems
 from tq.observability.node_diagnostics import list_newcomers

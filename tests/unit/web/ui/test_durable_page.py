@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.web.ui.test_truncate import page
+from tests.unit.web.ui.task_page import page
 from tq.client.task_records import DivergenceInfo
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.observability.test_diagnostics import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
+from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
 from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview

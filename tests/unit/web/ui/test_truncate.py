@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import attrs
 import pytest
 
+from tests.unit.web.ui.task_page import page
 from tq.client.models import Attempt, TaskInfo
 from tq.client.operations.steps import StepInfo
 from tq.model.task_spec import JSON
 from tq.protocol.outcomes import attach_log, build_error
-from tq.system import RealClock
 from tq.web.api.steps import SHOWN_MAX, StepTable, build_rows
-from tq.web.ui.render import Renderer
 from tq.web.ui.truncate import ELLIPSIS, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Truncator, to_display_text, to_editable_text
 
 pytestmark = pytest.mark.slow
@@ -40,38 +38,6 @@ SHAPES: dict[str, bytes] = {
     "half a pair": b'["\\ud800"]',
     "bytes": bytes(range(256)) * 1_000,
 }
-
-
-def page(
-    steps: StepTable | None = None, *, is_undone: bool = False, permitted: set[str] | None = None, **more: Any
-) -> str:
-    task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
-    return Renderer(RealClock()).render(
-        "task.html",
-        task=task,
-        explanation="",
-        suggestions=[],
-        stored_values={},
-        payload_text=to_editable_text(task.payload or b"", task.content_type),
-        section="/tasks",
-        current_path="/tasks",
-        can=lambda operation: permitted is None or operation in permitted,
-        has_nav=True,
-        nav=[],
-        has_login=False,
-        source=None,
-        flash="",
-        is_flash_error=False,
-        severity=None,
-        form_token="",
-        steps=steps,
-        promise_form=None,
-        failed_undos=[],
-        alike=(1, False),
-        awaited_signals=[],
-        rejected_undos=[["u2", "refund", "this id is taken <"]],
-        is_undone=is_undone,
-    )
 
 
 @pytest.mark.parametrize("shape", SHAPES)

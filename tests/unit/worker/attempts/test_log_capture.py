@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.executors.test_invoke import plain
+from tests.unit.worker.executors.plain_handlers import plain
 from tests.unit.worker.jobs import create_context
 from tq import limits
 from tq.auth import api_keys

@@ -11,7 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.unit.app.durable.test_replay import (
+from tests.unit.app.durable.deployment import (
     Deployment,
     both_decorators,
     concurrently,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import structlog.testing
 
-from tests.unit.worker.executors.test_threads import Loop
+from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.errors import ResourceFailed
 from tq.model.enums import COMPLETE, FAIL

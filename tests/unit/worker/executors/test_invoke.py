@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.unit.worker.executors.plain_handlers import plain
 from tests.unit.worker.jobs import create_context
 from tq.model.enums import COMPLETE, FAIL
 from tq.protocol.outcomes import AttemptOutcome
@@ -17,14 +18,7 @@ from tq.verdicts import Stopped
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
 from tq.worker.executors.invoke import ainvoke, invoke
-from tq.worker.handlers import Handler
 from tq.worker.process_state import forks
-
-Function = Callable[[bytes, Context], Any]
-
-
-def plain(function: Function, give_up_on: Callable[[BaseException], bool] | None = None) -> Handler:
-    return Handler("t", function, "thread", "text/plain", give_up_on)
 
 
 async def on_trio(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 import sys
 import threading
 from collections import Counter
@@ -10,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.model.enums import COMPLETE, FAIL
 from tq.verdicts import Stopped
@@ -18,20 +18,6 @@ from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import Handlers
-
-
-class Loop:
-    def __init__(self) -> None:
-        self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self.wakes = 0
-
-    def soon(self, function: Callable[[], None]) -> None:
-        self._calls.put(function)
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            self._calls.get(timeout=20)()
-            self.wakes += 1
 
 
 class Rig:

@@ -1,0 +1,14 @@
+"""Configuration files from ``tq config init``."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from tests.unit.cli.fake import FakeClient, run
+
+
+def init(folder: Path, *hosts: str) -> tuple[int, str]:
+    options = [host if host.startswith("--") else f"--host={host}" for host in hosts]
+    result = run(FakeClient(), "config", "init", str(folder), *options, now=time.time)
+    return result.exit_code, result.stderr
