@@ -173,7 +173,8 @@ class PayloadTooLarge(TqError):
 class NotFound(TqError):
     """The task or other requested object does not exist.
 
-    If the task was recently deleted by a purge, ``detail["purged"]`` is True.
+    If the task was recently deleted by a purge, ``detail["purged"]`` is True. If the node could not confirm with the
+    leader that the object does not exist, ``detail["unconfirmed"]`` is True.
     """
 
     code = "NOT_FOUND"

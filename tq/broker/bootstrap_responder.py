@@ -88,7 +88,7 @@ class BootstrapResponder:
                 connection.send_error(
                     rid,
                     BrokerUnavailable(
-                        f"this node cannot serve requests yet: {self.describe_wait()}. Nothing was changed",
+                        f"this node cannot serve requests yet: {self.describe_wait()}",
                         retry_after=RETRY_AFTER_S,
                     ),
                 )

@@ -36,12 +36,14 @@ class Call:
     __slots__ = (
         "deadline_ms",
         "done",
+        "due_ms",
         "error",
         "frame",
         "is_abandoned",
         "last_rejection",
         "make_request",
         "number",
+        "poll_ms",
         "rejected_on",
         "rejected_since_ms",
         "reply",
@@ -73,6 +75,8 @@ class Call:
         self.last_rejection: TqError | None = None  # The last retryable rejection.
         self.rejected_on: Connection | None = None  # The connection that has been rejecting the call.
         self.rejected_since_ms = 0
+        self.due_ms = 0  # When a postponed call is sent.
+        self.poll_ms: int | None = None  # How long one of the `READ_POLLS` may wait at the broker.
 
 
 @attrs.define(eq=False)
@@ -101,6 +105,11 @@ def encode_call(call: Call, waited_ms: int = 0) -> None:
         request = call.make_request(to_request_id(call.number))
         if waited_ms and isinstance(request, (*READ_POLLS, m.ClaimTask)):
             request = attrs.evolve(request, wait_ms=max(0, request.wait_ms - waited_ms))
+        if request.__class__ in READ_POLLS:
+            assert isinstance(request, READ_POLLS)
+            if call.poll_ms == 0:
+                request = attrs.evolve(request, wait_ms=0)
+            call.poll_ms = request.wait_ms
         call.reply_type, call.frame = encode_request(request)
     except (InvalidRequest, PayloadTooLarge) as error:
         call.error = error

@@ -20,9 +20,10 @@ Rules:
   fails no call. Its calls return to the queue in their original order.
 - A call ends with a reply, with a broker error about that call, or at its deadline. The caller gives up the call at the
   deadline. If it cannot, the core drops the call ``OVERDUE_GRACE_MS`` later.
-- NOT_LEADER and UNAVAILABLE mean that the request was not applied. The call is resent shortly, to the leader if the
-  error names one. A node that has no leader for longer than an election may be partitioned, so the client tries another
-  address.
+- After NOT_LEADER or UNAVAILABLE, the call is resent shortly, to the leader if the error names one. A node that has no
+  leader for longer than an election may be partitioned, so the client tries another address.
+- Long polls never occupy the whole connection. From ``CROWDED_IN_FLIGHT`` requests in flight, a read waits in the
+  client instead of at the broker, and is then sent without a wait. Its caller repeats it like any other long poll.
 - RATE_LIMITED is retried after the suggested delay if the deadline allows it. All other errors, including overload, go
   to the caller.
 - A broker that rejects the client permanently, for example because of its API key, may have stale data. Waiting calls
@@ -52,10 +53,12 @@ Rejected alternatives:
 from __future__ import annotations
 
 import enum
+from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Callable
 from heapq import heappushpop
 from itertools import count
+from operator import attrgetter
 from typing import Any, Final
 
 import attrs
@@ -108,6 +111,9 @@ from tq.protocol.peer import (
 from tq.system import Clock, Random
 
 IN_FLIGHT_MAX: Final = 1_000  # Below the broker's limit, because abandoned calls still count there.
+CROWDED_IN_FLIGHT: Final = 900
+DEFERRED_POLL_MS_MIN: Final = 1_000
+DEFERRED_POLL_SPACING_MS: Final = 1  # All deferred polls together send about one request in this time.
 RETRY_MS_DEFAULT: Final = 100  # The delay before resending a request if the broker suggested none.
 DRAIN_MS: Final = 1_000
 CLAIM_RECALL_MS: Final = 200  # How long a move waits for a claim to be answered, before it asks for the reply.
@@ -206,7 +212,7 @@ class ClientCore:
         self._call_numbers = count(1)
         self._queue: deque[Call] = deque()  # Calls that wait to be sent.
         self._in_flight: dict[int, Call] = {}  # Calls that wait for a reply, by request ID.
-        self._retries: list[tuple[int, Call]] = []  # (due time, call) for calls that wait to be resent.
+        self._retries: list[Call] = []  # Calls that are sent later, sorted by `due_ms`.
         self._output: list[bytes] = []
         self._state_deadline_ms = 0  # When the current BACKOFF, GREETING or LEAVING state ends.
         self._failed_connections = 0  # Consecutive failed attempts to connect to a configured address.
@@ -385,7 +391,7 @@ class ClientCore:
         """Close the core permanently, and fail all calls and subscriptions."""
         if self.state is State.CLOSED:
             return
-        for call in [*self._in_flight.values(), *self._queue, *(call for _due_ms, call in self._retries)]:
+        for call in [*self._in_flight.values(), *self._queue, *self._retries]:
             self._finish(call, error=client_closed_error(call))
         subscriptions = list(self._subscriptions.values())
         self._in_flight.clear()
@@ -640,7 +646,7 @@ class ClientCore:
         events.
         """
         self.last_index_heap = [0]  # The heap's only item is the highest log index seen.
-        for call in [*self._queue, *(call for _due_ms, call in self._retries)]:
+        for call in [*self._queue, *self._retries]:
             call.frame = None  # The encoded request can contain an index of the old cluster.
             if call.subscription is not None and call.subscription.position is not None:
                 call.subscription.position = (0, 0)  # Resume from the start of the new cluster's log.
@@ -668,7 +674,7 @@ class ClientCore:
         if call is None:
             return
         if isinstance(error, RateLimited) and self._has_time_to_retry(call, error):
-            self._retries.append((self._clock.monotonic_ms() + _retry_delay_ms(error), call))
+            self._send_later(call, _retry_delay_ms(error))
         elif isinstance(error, (NotLeader, BrokerUnavailable)):
             self._retry_later(call, error)
         elif (
@@ -699,7 +705,7 @@ class ClientCore:
         now_ms = self._clock.monotonic_ms()
         if call.rejected_on is not self._connection:
             call.rejected_on, call.rejected_since_ms = self._connection, now_ms
-        self._retries.append((now_ms + self._apply_jitter(max(_retry_delay_ms(error), BACKOFF_MS_MIN)), call))
+        self._send_later(call, self._apply_jitter(max(_retry_delay_ms(error), BACKOFF_MS_MIN)))
         # `prefer` makes the leader's address the next one to try, and returns False if that address is unusable.
         if (error.leader != self.address and self._addresses.prefer(error.leader, now_ms)) or (
             self._has_multiple_brokers and now_ms - call.rejected_since_ms >= LEADERLESS_SWITCH_MS
@@ -803,6 +809,8 @@ class ClientCore:
         If the request cannot be encoded, the call fails instead.
         """
         assert self._connection is not None
+        if self._in_flight and len(self._in_flight) >= CROWDED_IN_FLIGHT and self._defer_long_poll(call):
+            return
         # The encoded request is discarded when it is sent, so a resend must encode it again.
         if call.frame is None:
             encode_call(call, waited_ms=self._clock.monotonic_ms() - call.started_ms)
@@ -821,6 +829,19 @@ class ClientCore:
             self._subscriptions[rid] = call.subscription
             call.subscription.rid = rid
 
+    def _defer_long_poll(self, call: Call) -> bool:
+        """Make a read wait here if it would wait at the broker, and return whether it does."""
+        if not call.poll_ms:
+            return False
+        interval_ms = max(DEFERRED_POLL_MS_MIN, DEFERRED_POLL_SPACING_MS * len(self._retries))
+        self._send_later(call, min(call.poll_ms // 2, interval_ms))  # The reply must precede the caller's timeout.
+        call.poll_ms, call.frame = 0, None
+        return True
+
+    def _send_later(self, call: Call, delay_ms: int) -> None:
+        call.due_ms = self._clock.monotonic_ms() + delay_ms
+        insort(self._retries, call, key=attrgetter("due_ms"))
+
     def _send(self, message: m.Message) -> None:
         """Queue a message, such as a ping, for the driver to write. No call tracks its reply."""
         assert self._connection is not None
@@ -834,12 +855,10 @@ class ClientCore:
 
     def _requeue_due_retries(self, now_ms: int) -> None:
         """Move calls whose retry delay has elapsed to the front of the queue."""
-        if self._retries:
-            due = [call for due_ms, call in self._retries if due_ms <= now_ms]
-            if due:
-                self._retries = [pair for pair in self._retries if pair[0] > now_ms]
-                self._queue.extendleft(reversed(due))
-                self._send_queued()
+        if self._retries and (due_count := bisect_right(self._retries, now_ms, key=attrgetter("due_ms"))):
+            self._queue.extendleft(sorted(self._retries[:due_count], key=attrgetter("number"), reverse=True))
+            del self._retries[:due_count]
+            self._send_queued()
 
     def _detect_dead_peer(self, now_ms: int) -> bool:
         """Ping a silent broker, and drop the connection if it stays silent. Return whether it was dropped."""
@@ -852,7 +871,7 @@ class ClientCore:
 
     def _next_wakeup_ms(self) -> int | None:
         """Return the monotonic time of the next timer that ``step`` must handle, or None if there is no timer."""
-        times = [due_ms for due_ms, _call in self._retries]
+        times = [call.due_ms for call in self._retries[:1]]
         # The reconnection backoff, the handshake (GREETING) and draining a connection (LEAVING) end at a deadline.
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._state_deadline_ms)
@@ -939,7 +958,7 @@ class ClientCore:
         A caller normally ends its own call at the deadline. This cleans up after callers that were interrupted before
         they could do so.
         """
-        calls = [*self._in_flight.values(), *self._queue, *(call for _due_ms, call in self._retries)]
+        calls = [*self._in_flight.values(), *self._queue, *self._retries]
         for call in calls:
             if call.deadline_ms is not None and call.deadline_ms <= cutoff_ms:
                 self.give_up(call)
@@ -988,8 +1007,8 @@ class ClientCore:
             del self._in_flight[rid]
         elif call in self._queue:
             self._queue.remove(call)
-        else:
-            self._retries = [pair for pair in self._retries if pair[1] is not call]
+        elif call in self._retries:
+            self._retries.remove(call)
 
     def _apply_jitter(self, wait_ms: int) -> int:
         """Return 50 to 100% of the delay, so that clients that lost a broker together do not all return together."""
@@ -1007,10 +1026,8 @@ class ClientCore:
         waited_ms = self._clock.monotonic_ms() - call.started_ms
         detail = {"sent": call.sent, "waited_ms": waited_ms, "addresses": str(self._addresses)}
         if call.last_rejection is not None:
-            return BrokerUnavailable(
-                f"the request timed out after {waited_ms} ms: {call.last_rejection.message}", detail=detail
-            )
-        if self.is_ready or self.state is State.LEAVING:
+            message = f"the request timed out after {waited_ms} ms: {call.last_rejection.message}"
+        elif self.is_ready or self.state is State.LEAVING:
             message = f"no response from {self.address} within {waited_ms} ms"
         else:
             message = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
@@ -1022,7 +1039,7 @@ class ClientCore:
                 detail["is_answered"] = True
             elif not self._last_failure_has_advice:
                 message += ". Check that a broker is running there"
-        if call.sent:
+        if call.sent:  # Even if the last attempt was rejected, an earlier one may have been applied.
             message = message.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE
         return BrokerUnavailable(message, detail=detail)
 

@@ -96,7 +96,7 @@ async def test_other_requests_are_rejected_with_goaway():
     node = Node()
     async with node.running():
         client = await node.connect()
-        with pytest.raises(BrokerUnavailable, match=r"waiting for n2.*Nothing was changed") as caught:
+        with pytest.raises(BrokerUnavailable, match=r"waiting for n2") as caught:
             await client.call(m.SubmitTask, [task(1)], False)
         assert caught.value.retryable
         while -1 not in client.answers:  # Pushed messages have no rid.

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq.client import core as c
-from tq.client.calls import Call, Subscription
+from tq.client.calls import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.client.core import Close, Connect, State, Wait
 from tq.errors import (
     Backpressure,
@@ -900,3 +900,38 @@ def test_replies_can_arrive_in_pieces(chunk: int) -> None:
         rig.core.on_data(data[at : at + chunk])
     assert all(call.done for call in calls)
     assert isinstance(rig.peer, BrokerConnection)
+
+
+def test_timeout_after_a_rejection_reports_that_an_earlier_attempt_may_have_been_applied() -> None:
+    rig = CoreRig()
+    call = submit(rig)
+    rig.connect()
+    rig.read()
+    rig.core.on_connection_lost("reset")
+    rig.connect()
+    (request,) = rig.read()
+    rig.reply_error(request.rid, NotLeader("no quorum"))
+    rig.core.give_up(call)
+    assert call.error.message.endswith("no quorum" + OUTCOME_UNKNOWN_ADVICE)
+
+
+def test_long_polls_leave_capacity_for_other_calls_and_are_all_served() -> None:
+    rig = CoreRig()
+    extra = 300
+    polls = [
+        rig.core.start(lambda rid: m.GetValues(rid, bytes(16), None, 0, 30_000), None)
+        for _ in range(c.CROWDED_IN_FLIGHT + extra)
+    ]
+    rig.connect()
+    assert [request.wait_ms for request in rig.read()] == [30_000] * c.CROWDED_IN_FLIGHT
+    submit(rig)
+    assert [type(request) for request in rig.read()] == [m.SubmitTask]
+    rig.core.give_up(polls.pop())
+    rig.clock.advance_ms(c.DEFERRED_POLL_MS_MIN)
+    rig.step()
+    served = 0
+    while requests := [request for request in rig.read() if isinstance(request, m.GetValues)]:
+        assert {request.wait_ms for request in requests} == {0}
+        rig.reply(*[m.ValuesReply(request.rid, 1, "work", 1, [], None) for request in requests])
+        served += len(requests)
+    assert served == sum(poll.done for poll in polls) == extra - 1

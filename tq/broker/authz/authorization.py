@@ -71,9 +71,7 @@ class Authorizer:
         if not principal.queues.is_unrestricted and not uses_private_entries:
             check_queues(requester, rule.queues(message))
         if principal.key in self.revoking_keys:
-            raise BrokerUnavailable(
-                "the request was rejected because its API key is being revoked. Nothing was changed", retry_after=0.1
-            )
+            raise BrokerUnavailable("the request was rejected because its API key is being revoked", retry_after=0.1)
         # The remaining checks apply to a particular API key, so a client without one is exempt.
         if principal.key is None:
             return

@@ -172,10 +172,10 @@ def find_hidden_leases(
 
 def _hidden_or_purged(txn: ReadTxn, requester: Requester, id: bytes) -> NotFound:
     """Build the error for a task that is not visible. It reports only a purge in one of the caller's queues."""
-    return task_not_found(txn, id) if is_tombstone_visible(txn, requester, id) else _not_found(id)
+    return task_not_found(txn, id) if is_tombstone_visible(txn, requester, id) else unknown_task_error(id)
 
 
-def _not_found(id: bytes) -> NotFound:
+def unknown_task_error(id: bytes) -> NotFound:
     """Build the error for a hidden task. It is the same as for an ID that never existed, so it reveals nothing."""
     return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})
 
@@ -208,7 +208,7 @@ def check_groups(txn: ReadTxn, requester: Requester, groups: Sequence[Sequence[A
         check_new_id(requester, id)
         queues = queries.queues_of(txn, id)
         if queues is not None and requester.principal.queues.find_hidden(queues):
-            raise _not_found(id)
+            raise unknown_task_error(id)
 
 
 def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Items:

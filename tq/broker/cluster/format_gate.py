@@ -183,8 +183,7 @@ class FormatGate:
         if unknown:
             self._query_peers()
             return BrokerUnavailable(
-                f"this node is still waiting for the tq version of {join_names(unknown)}. Nothing was changed. Try again "
-                "in a moment",
+                f"this node is still waiting for the tq version of {join_names(unknown)}. Try again in a moment",
                 retry_after=0.1,
             )
         return None

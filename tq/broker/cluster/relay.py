@@ -145,7 +145,7 @@ class Relay:
             else self._identity_fields(leader, requester)
         )
         if not self._send(leader, cbor.dumps([REQUEST, outgoing.id, encode(message), *identity])):
-            raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
+            raise NotLeader("this node cannot reach the leader. Try again", retry_after=0.1)
         outgoing.is_identified = True
         outgoing.in_flight.add(rid)
         # Long polls are tracked separately, because a graceful shutdown does not wait for them.
@@ -244,7 +244,7 @@ class Relay:
             return []
         raise BrokerUnavailable(
             f"cannot forward the request: the leader, {leader}, has not confirmed yet that its tq version supports "
-            "API keys. Nothing was changed",
+            "API keys",
             retry_after=0.1,
         )
 

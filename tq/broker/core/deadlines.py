@@ -20,6 +20,10 @@ class Deadline:
     def cancel(self) -> None:
         self.callback = None
 
+    @property
+    def is_cancelled(self) -> bool:
+        return self.callback is None
+
 
 class Deadlines:
     """The broker's timers. The driver runs them through ``run_due``."""

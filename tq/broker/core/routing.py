@@ -157,7 +157,7 @@ class Router:
         """Build the error for a request that needs the leader. It names the leader, or explains why there is none."""
         if self.is_removed:
             return NotLeader(
-                f"{self._node_id} was removed from the cluster and no longer serves requests. Nothing was changed. Connect "
+                f"{self._node_id} was removed from the cluster and no longer serves requests. Connect "
                 "to a current member, and stop this broker",
                 retry_after=RETRY_AFTER_S,
                 leader=self.leader_address,
@@ -174,12 +174,12 @@ class Router:
         if 2 * len(unreachable) >= len(voters) > 1:
             text = (
                 f"the cluster has no quorum (a majority of its {len(voters)} voters): {self._node_id} cannot reach "
-                f"{' and '.join(unreachable)}. Nothing was changed. Start the unavailable nodes, which `tq "
+                f"{' and '.join(unreachable)}. Start the unavailable nodes, which `tq "
                 "cluster-status` lists"
             )
             return NotLeader(text, retry_after=RETRY_AFTER_S)
         return NotLeader(
-            "the cluster has no leader at the moment. Nothing was changed. Try again after the election",
+            "the cluster has no leader at the moment. Try again after the election",
             retry_after=RETRY_AFTER_S,
         )
 

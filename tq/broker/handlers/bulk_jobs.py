@@ -31,6 +31,7 @@ from tq.statemachine.views.dry_run import PAGE_BYTES, dry_run
 from tq.statemachine.views.filters import Filter
 from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.store.tables import Table
+from tq.store.txn import ReadTxn
 from tq.system import Clock
 
 COMMAND_BYTES: Final = 512
@@ -111,7 +112,7 @@ class JobHandlers:
         or else the client's address. The auditor proposes the command to the Raft log and adds an audit record.
         """
         rid = message.rid
-        _check_job_visible(requester, bulk_jobs.find(self._replica.txn, message.id), message.id)
+        find_visible_job(self._replica.txn, requester, message.id)
         self._auditor.propose(
             requester,
             commands.JobStop(message.id, requester.principal.name or message.by or requester.peer),
@@ -131,8 +132,7 @@ class JobHandlers:
             if id is None:
                 self._replica.chunked_replies.reply(requester, rid, build_page())
                 return
-            job = bulk_jobs.find(self._replica.txn, id)
-            _check_job_visible(requester, job, id)
+            job = find_visible_job(self._replica.txn, requester, id)
             requester.send(m.JobsReply(rid, self._replica.applied_index, [_redact_job(requester, job)], None))
 
         def build_page() -> Iterator[None]:
@@ -262,6 +262,14 @@ def _parse_verb(name: str) -> int:
     return JOB_OPERATIONS.index(name)
 
 
+def find_visible_job(txn: ReadTxn, requester: Requester, id: bytes) -> bulk_jobs.Status:
+    """Return a bulk operation's status. Raise NotFound if it does not exist or the caller may not see it."""
+    job = bulk_jobs.find(txn, id)
+    if not _is_job_visible(requester, job):
+        raise NotFound(f"there is no job {id.hex()}")
+    return job
+
+
 def _is_job_visible(requester: Requester, job: bulk_jobs.Status) -> bool:
     """Return whether the caller's API key may see a bulk operation, based on the queue in the operation's filter."""
     queues = requester.principal.queues
@@ -278,9 +286,3 @@ def _redact_job(requester: Requester, job: bulk_jobs.Status) -> dict[str, Any]:
     return (
         row if requester.principal.queues.is_unrestricted or "looked" not in row else row | {"looked": row["matched"]}
     )
-
-
-def _check_job_visible(requester: Requester, job: bulk_jobs.Status, id: bytes) -> None:
-    """Raise NotFound if the caller's API key may not see a bulk operation, so that its existence is not revealed."""
-    if not _is_job_visible(requester, job):
-        raise NotFound(f"there is no job {id.hex()}")

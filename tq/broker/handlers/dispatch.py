@@ -1,6 +1,7 @@
 """Dispatches each request to its handler, on this node or on the leader.
 
-- Reads are served immediately, from the store's open transaction at the applied index (``reads.py``).
+- Reads are served immediately, from the store's open transaction at the applied index (``reads.py``). A read of an
+  unknown object waits for the leader's confirmation (``read_misses.py``).
 - Writes become commands for the proposer, and get their response when the entry is applied (``writes.py``,
   ``workers.py``).
 - The remaining requests use the memory of this node or of the leader (``workers.py``, ``admin.py``,
@@ -15,6 +16,7 @@ Every request gets exactly one response: a reply or an error with its request ID
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from tq.broker.authn.authentication import Authenticator
@@ -39,6 +41,7 @@ from tq.broker.handlers.hooks import HookHandlers
 from tq.broker.handlers.key_values import KeyValueHandlers
 from tq.broker.handlers.named_limits import LimitHandlers
 from tq.broker.handlers.promises import PromiseHandlers
+from tq.broker.handlers.read_misses import LOOKUPS, ReadMisses
 from tq.broker.handlers.reads import ReadHandlers
 from tq.broker.handlers.schedules import CronHandlers
 from tq.broker.handlers.signals import SignalHandlers
@@ -120,6 +123,9 @@ class Dispatcher:
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
             LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor), ValueHandlers(replica),
         )  # fmt: skip
+        misses = ReadMisses(context, replica, self.dispatch)
+        for lookup in LOOKUPS:
+            self._handlers[lookup] = partial(misses.handle, self._handlers[lookup])
 
     @handles(m.Tell)
     def _publish(self, requester: Requester, message: m.Tell) -> None:
@@ -139,9 +145,7 @@ class Dispatcher:
             if handler is None or not isinstance(message, m.Request):
                 raise Unsupported(f"this broker does not support {type(message).__name__} requests")
             if self.is_stopping:
-                raise BrokerUnavailable(
-                    "this broker is stopping. Nothing was changed. Try another node", retry_after=0.2
-                )
+                raise BrokerUnavailable("this broker is stopping. Try another node", retry_after=0.2)
             if self._router.is_removed and not isinstance(message, m.Hello):
                 # HELLO is exempt: older workers follow a redirect only after it.
                 raise self._router.not_leader_error()

@@ -241,16 +241,20 @@ class ReadHandlers:
 
     @handles(m.Queues)
     def list_queues(self, requester: Requester, message: m.Queues) -> None:
-        """Send the cached summary of each queue that the caller's API key may see."""
-        rid, queues = message.rid, requester.principal.queues
+        """Send the cached summary of each requested queue that the caller's API key may see."""
+        rid, name, queues = message.rid, message.name, requester.principal.queues
 
         def build_reply() -> Iterator[None]:
             summary = yield from self._queue_summary.get(message.min_index)
+            if name is not None and not any(row["name"] == name for row in summary.rows):
+                summary = yield from self._queue_summary.get(self._replica.applied_index)
             encoded_rows = summary.encoded_rows
             # The cache holds each row both as a dict and as CBOR. The dict is used to filter by queue name.
-            if not queues.is_unrestricted:
+            if name is not None or not queues.is_unrestricted:
                 encoded_rows = [
-                    data for row, data in zip(summary.rows, encoded_rows, strict=True) if row["name"] in queues
+                    data
+                    for row, data in zip(summary.rows, encoded_rows, strict=True)
+                    if row["name"] in queues and name in (None, row["name"])
                 ]
             try:
                 # ``send_items`` inserts the encoded rows into the reply's empty list.

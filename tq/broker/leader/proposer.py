@@ -93,7 +93,7 @@ class Proposer:
             NotLeader: This node is not the leader.
         """
         if not self._node.is_leader:
-            raise NotLeader("this node is not the leader. Nothing was changed", retry_after=0.1)
+            raise NotLeader("this node is not the leader", retry_after=0.1)
         if (
             len(self._queue) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
             or self._queued_bytes + size > limits.PROPOSER_QUEUE_BYTES_MAX
@@ -242,7 +242,7 @@ class Proposer:
         self._queue.clear()
         self._queued_bytes = 0
         for _command, _operations, _size, done in queued:
-            done(NotLeader("this node is no longer the leader. Nothing was changed", leader=leader), 0)
+            done(NotLeader("this node is no longer the leader", leader=leader), 0)
 
     @property
     def is_idle(self) -> bool:

@@ -74,7 +74,8 @@ class FollowerRead:
         callbacks, self._in_flight = self._in_flight, []
         for done in callbacks:
             done(error)
-        self._send_next()
+        if not self._in_flight:  # A callback may have sent the next request.
+            self._send_next()
 
     # ---- the Requester interface ------------------------------------------------------------------------
 
@@ -88,8 +89,7 @@ class FollowerRead:
         """
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
-            # Callers catch up only to learn of new API keys. A leader that is too old for this request has no API keys,
-            # so that error counts as success.
+            # A leader of 0.1.0 lacks this request. It has no API keys to catch up with, so that counts as success.
             self._finish(None if isinstance(error, Unsupported) else error)
         elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
             self._finish(None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from tq import limits
 from tq.client import decode
 from tq.client.effects import Operation, Pause
 from tq.client.ids import to_bytes, to_text
@@ -31,17 +32,30 @@ TRANSFER_TIMEOUT_MS = 5_000  # Long enough for several elections.
 class ClusterOperations(BaseOperations):
     """The client methods for cluster administration."""
 
-    def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Operation[list[QueueInfo]]:
+    def queues(
+        self, *, name: str | None = None, min_index: int = 0, timeout: float | None = None
+    ) -> Operation[list[QueueInfo]]:
         """Return the task counts and settings of every queue that has tasks or settings.
 
         Args:
+            name: Return only this queue. The node confirms with the leader before it omits the queue, and the call
+                raises ``NotFound`` if it cannot.
             min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
                 client's writes, pass that client's ``last_index``. The data is never older than this client's own
                 ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.request(lambda rid: m.Queues(rid, self.read_index(min_index)), m.QueuesReply, timeout)
-        return [decode.queue_info(row) for row in reply.queues]
+
+        def read(name: str | None) -> Operation[m.QueuesReply]:
+            return self.request(lambda rid: m.Queues(rid, self.read_index(min_index), name), m.QueuesReply, timeout)
+
+        if name is not None and not 1 <= len(check_text("name", name)) <= limits.NAME_CHARS_MAX:
+            return []
+        try:
+            reply = yield from read(name)
+        except Unsupported:  # Brokers before 0.6.0 can only list all queues.
+            reply = yield from read(None)
+        return [decode.queue_info(row) for row in reply.queues if name in (None, row["name"])]
 
     def workers(self, *, timeout: float | None = None) -> Operation[list[WorkerInfo]]:
         """Return the open worker sessions.

@@ -249,6 +249,8 @@ class StepOperations(BaseOperations):
             lambda rid: m.GetSteps(rid, id, cursor, self.read_index(min_index)), m.StepsReply, timeout
         )
         if reply.rows is None:
+            # This read raises an error that also reports a purge or an unconfirmed miss.
+            yield from self.request(lambda rid: m.GetTask(rid, id, 0, self.read_index()), m.GetReply, timeout)
             raise NotFound(f"there is no task {to_text(id)}")
         return reply
 

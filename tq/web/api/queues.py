@@ -40,7 +40,7 @@ async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
 
 
 async def find_queue(context: RequestContext, name: str) -> QueueInfo | None:
-    return next((queue for queue in await context.client.queues() if queue.name == name), None)
+    return next(iter(await context.client.queues(name=name)), None)
 
 
 @endpoint("POST", "/queues/{name}/pause", Permission.OPERATE, "tq queues pause {name}")

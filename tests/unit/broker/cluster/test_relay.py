@@ -221,7 +221,7 @@ def test_unreachable_leader_rejects_without_effect() -> None:
     two = Two()
     client = two.follower_rig.connect()
     two.reaches = False
-    with pytest.raises(NotLeader, match="Nothing was changed"):
+    with pytest.raises(NotLeader):
         two.call(client, m.SubmitTask, [task(1)])
 
 
