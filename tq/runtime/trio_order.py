@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from heapq import heappush
 from importlib import import_module
 from itertools import count
+from threading import Lock
 from typing import Any, Final
 
 import trio
@@ -26,14 +27,37 @@ _PROBE_ROUNDS: Final = 32  # A random scheduler passes each round with a probabi
 _timer_numbers = count()
 
 
+class _SharedPatches:
+    """Keeps trio patched while any block is open. Blocks on different threads can end in any order."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._patches = ExitStack()
+        self._open_blocks = 0
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._open_blocks:
+                if TASK_ORDER.is_available():
+                    self._patches.enter_context(_ordered_tasks())
+                if TIMER_ORDER.is_available():
+                    self._patches.enter_context(_ordered_timers())
+            self._open_blocks += 1
+
+    def __exit__(self, *_error: object) -> None:
+        with self._lock:
+            self._open_blocks -= 1
+            if not self._open_blocks:
+                self._patches.close()
+
+
+_PATCHES: Final = _SharedPatches()
+
+
 @contextmanager
 def fifo_scheduling() -> Iterator[None]:
     """Run ready trio tasks, and timers with equal deadlines, first in, first out during the block."""
-    with ExitStack() as stack:
-        if TASK_ORDER.is_available():
-            stack.enter_context(_ordered_tasks())
-        if TIMER_ORDER.is_available():
-            stack.enter_context(_ordered_timers())
+    with _PATCHES:
         yield
 
 

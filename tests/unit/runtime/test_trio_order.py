@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import trio
@@ -13,7 +13,7 @@ from tq.runtime import trio_order
 from tq.runtime.trio_order import TASK_ORDER, TIMER_ORDER, fifo_scheduling
 
 
-def run_branches() -> list[int]:
+def run_branches(scheduling=fifo_scheduling) -> list[int]:
     order: list[int] = []
 
     async def branch(number: int) -> None:
@@ -27,7 +27,7 @@ def run_branches() -> list[int]:
                 nursery.start_soon(branch, number)
         await trio.sleep(1e-6)
 
-    with fifo_scheduling():
+    with scheduling():
         trio.run(main)
     return order
 
@@ -49,3 +49,12 @@ def test_patch_that_breaks_trio_is_not_applied(monkeypatch) -> None:
     assert_probe_fails(monkeypatch, TIMER_ORDER)
     assert _run.Deadlines.add is original
     assert run_branches() == [0, 1, 2] * 20
+
+
+def test_order_is_fixed_until_the_last_of_two_overlapping_blocks_ends() -> None:
+    with ExitStack() as first:
+        first.enter_context(fifo_scheduling())
+        with fifo_scheduling():
+            first.close()
+            assert run_branches(nullcontext) == [0, 1, 2] * 20
+    assert any(run_branches(nullcontext) != [0, 1, 2] * 20 for _ in range(3))
