@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tq._compat import renamed_attribute, renamed_parameters, warn_renamed
 from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
@@ -591,22 +591,27 @@ class App(CopiedByReference):
         return promise
 
     @overload
-    def signal(self, name: str, type: type[R], /) -> Signal[R]: ...
+    def signal(self, name: str, type: type[R], /, *, invalid: Literal["pause", "skip"] = "pause") -> Signal[R]: ...
     @overload
-    def signal(self, name: str, type: None = None, /) -> Signal[None]: ...
-    def signal(self, name: str, type: Any = None, /) -> Signal[Any]:
+    def signal(
+        self, name: str, type: None = None, /, *, invalid: Literal["pause", "skip"] = "pause"
+    ) -> Signal[None]: ...
+    def signal(self, name: str, type: Any = None, /, *, invalid: Literal["pause", "skip"] = "pause") -> Signal[Any]:
         """Declare a signal: a kind of message that you can send to an unfinished task any number of times.
 
         Args:
             name: The signal's name. Senders and receivers must use the same name.
             type: The type of the values. By default, the only value is None.
+            invalid: What a task does with a value that does not have that type. With ``"pause"``, it waits for a deploy
+                or an operator. With ``"skip"``, it keeps the value in its step history and receives the next signal.
+                An outage of the codec pauses the task in both cases.
 
         Returns:
             A ``Signal``. Call its ``receive()`` in a task, and its ``send(...)`` anywhere.
 
         Raises:
             ConfigError: The type cannot be serialized.
-            InvalidRequest: The name is empty or too long.
+            InvalidRequest: The name is empty or too long, or ``invalid`` has another value.
 
         Example:
             ```python
@@ -619,7 +624,7 @@ class App(CopiedByReference):
             item_added.send_with_start(cart.task("ana"), "book")
             ```
         """
-        return Signal(self, name, type)
+        return Signal(self, name, type, invalid)
 
     @overload
     def value(self, name: str, type: type[R], /) -> Value[R]: ...

@@ -38,10 +38,14 @@ class Signal(Generic[T]):
     Attributes:
         name: The signal's name, which the CLI and the HTTP and gRPC APIs use.
         hint: The type of the values.
+        invalid: Whether a malformed value pauses the task (``"pause"``) or is skipped (``"skip"``).
         app: The app that declared the signal.
     """
 
-    def __init__(self, app: AppInterface, name: str, hint: Any) -> None:
+    def __init__(self, app: AppInterface, name: str, hint: Any, invalid: str = "pause") -> None:
+        if invalid not in ("pause", "skip"):
+            raise InvalidRequest.of("invalid", invalid, 'must be "pause" or "skip"')
+        self.invalid = invalid
         self.app = app
         self.name = check_signal_name(name)
         self.hint = type(None) if hint is None else hint
@@ -59,8 +63,8 @@ class Signal(Generic[T]):
     def receive(self, timeout: float | None = None) -> T:
         """Wait for the current task's next signal with this name, and return its value.
 
-        A long wait suspends the task. A signal that cannot be decoded as the declared type pauses the task, until a
-        worker can decode it or an operator skips it. To wait for this signal and other events at the same time, pass
+        A long wait suspends the task. A signal that cannot be decoded as the declared type pauses the task, unless it
+        is declared with ``invalid="skip"``. To wait for this signal and other events at the same time, pass
         the signal to ``first``. In a coroutine, use ``areceive``.
 
         Args:

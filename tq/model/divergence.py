@@ -103,7 +103,8 @@ class Divergence(NamedTuple):
         if self.cause == Cause.UNREADABLE_INPUT:
             return (
                 f"the worker cannot decode the value of `{self.recorded}` ({self.detail}). The value is kept until a "
-                "worker can decode it, or until you give it up with the resolution `skip`"
+                "worker can decode it, or until you give it up with the resolution `skip`. To skip malformed "
+                'signals automatically, declare them with `invalid="skip"`'
             )
         if self.cause == Cause.UNREADABLE_RECORD:
             return (

@@ -13,6 +13,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from tq import limits
 from tq.app.durable.context import context_for_wait, context_outside_step, to_timeout_ms
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import fingerprint_nodes
@@ -62,6 +63,10 @@ if TYPE_CHECKING:
     from tq.client.models import TaskInfo
 
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
+_COPIES_END_AT_BYTES: Final = limits.STEP_LOG_BYTES_MAX * 3 // 4
+"""The rest of a history is left for the results of steps, which cannot be fetched again."""
+_COPY_BYTES_MAX: Final = limits.STEP_LOG_ROW_BYTES_MAX - 256 * limits.KIB  # The record's other fields need space too.
+_ALWAYS_COPIED_BYTES: Final = 256
 
 
 # ---- Submitting and waiting --------------------------------------------------------------------------
@@ -281,7 +286,7 @@ def _read_result(operation: DurableOperation, handle: HandleInterface, info: Tas
 
 
 def _fetch_unstored_result(operation: DurableOperation, handle: HandleInterface) -> Effects[Any]:
-    """Fetch a result from the broker again in a replay, because it could not be serialized into the step history.
+    """Fetch a result from the broker again in a replay, because the step history does not contain it.
 
     The calling task is not suspended during the request, which is repeated until a broker responds.
     """
@@ -310,11 +315,11 @@ def _record_result(operation: DurableOperation, handle: HandleInterface, value: 
     The result itself cannot always be stored. The handle may have no declared result type (``is_typed`` is False), or
     serialization may raise ``StepFailed``, as it does for group results that contain errors. Only the end of the wait
     is then recorded, and each replay fetches the result from the broker again. The same applies to an encrypted result
-    that the history would store unencrypted.
+    that the history would store unencrypted, and to a result that is too large for the history.
     """
     if is_typed and not _would_reveal_result(operation, handle):
         try:
-            return operation.record_result(value)
+            return operation.record_result(value, bytes_max=_result_bytes_max(operation))
         except StepFailed:
             pass
     # The history does not show the end of this wait yet.
@@ -322,6 +327,12 @@ def _record_result(operation: DurableOperation, handle: HandleInterface, value: 
         # This record names the awaited task but has no result. It only marks the wait as ended.
         operation.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
+
+
+def _result_bytes_max(operation: DurableOperation) -> int:
+    """Return the size of the largest awaited result that is copied into the step history now."""
+    free_bytes = _COPIES_END_AT_BYTES - operation.step_log.size.size_bytes
+    return max(_ALWAYS_COPIED_BYTES, min(free_bytes, _COPY_BYTES_MAX))
 
 
 def _would_reveal_result(operation: DurableOperation, handle: HandleInterface) -> bool:

@@ -1,4 +1,4 @@
-"""Distinguishes an outage of a codec from a stored error that can never be rebuilt.
+"""Distinguishes an outage of a codec from a value or a stored error that can never be decoded.
 
 An error that cannot be rebuilt becomes a ``RemoteError``. That is correct only if every run gets the same exception, so
 it must not happen because a service that the codec depends on is unavailable.
@@ -6,10 +6,12 @@ it must not happen because a service that the codec depends on is unavailable.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from tq.app.durable.serialization import restore_error
 from tq.app.serialization.codecs import Codec
+from tq.errors import InvalidRequest
 from tq.model.step_record import StepRecord
 
 
@@ -27,12 +29,28 @@ def restore_error_exactly(codec: Codec, record: StepRecord) -> BaseException:
     error = restore_error(watched, record)
     if not watched.has_failed:
         return error
+    _probe(codec)
+    return restore_error(codec, record)  # The codec works now, so a second failure is caused by the value.
+
+
+def is_malformed(codec: Codec, decode: Callable[[], object], error: Exception) -> bool:
+    """Return whether ``decode`` raised ``error`` because of its value, and not because of an outage of ``codec``."""
+    if isinstance(error, InvalidRequest):
+        return True
+    try:
+        _probe(codec)
+        decode()
+    except Exception as failure:  # noqa: BLE001 - a custom codec can raise anything
+        return not isinstance(failure, CodecOutage | OSError)
+    return False
+
+
+def _probe(codec: Codec) -> None:
     try:
         content_type, data = codec.encode("", Any)
         codec.decode(data, content_type, Any)
     except Exception as failure:  # A custom codec can raise anything.
         raise CodecOutage(failure) from failure
-    return restore_error(codec, record)  # The codec works now, so a second failure is caused by the value.
 
 
 class _WatchedCodec:

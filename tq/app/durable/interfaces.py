@@ -73,5 +73,6 @@ class SignalInterface(Protocol):
     app: AppInterface
     name: str
     hint: Any
+    invalid: str
 
     def check_raw(self, value: Any) -> None: ...

@@ -13,14 +13,15 @@ A history can end between the phases. The signal is then still in the mailbox, a
 
 ``first`` reserves a winning signal in the same way, and hands the reservation to the call that receives it.
 
-A signal that cannot be decoded pauses the task (``tq/worker/durable/unreadable.py``). If an operator skips it, it is
-discarded. It then gets a record of its own, so that its value is not lost.
+A signal that cannot be decoded pauses the task (``tq/worker/durable/unreadable.py``). If an operator or its declaration
+skips it, it gets a record of its own, so that its value is not lost.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from tq.app.durable.codec_outage import is_malformed
 from tq.app.durable.context import context_for_wait, to_timeout_ms
 from tq.app.durable.effects import Alarm
 from tq.app.durable.first import Contender
@@ -198,7 +199,9 @@ class SignalSource:
                 self._arrival = _Arrival(unread, self._decode(unread))
             except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
                 key = digest(b"discard\0", unread.number.to_bytes(8))
-                pause_unless_skipped(self._step_log, key, f"signal {self.signal_name}", error)
+                may_skip = self._signal.invalid == "skip"
+                if not (may_skip and is_malformed(self.app.codec, lambda: self._decode(unread), error)):
+                    pause_unless_skipped(self._step_log, key, f"signal {self.signal_name}", error)
                 self._discard(key, unread, error)
                 return None
         return unread.number

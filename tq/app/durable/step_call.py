@@ -621,10 +621,11 @@ class DurableOperation(Call):
         with self.step_log.writer.lock:
             self._errors.add_pending(self.key, self.name, error, self._branch, self.is_step, record, self._extras())
 
-    def record_result(self, value: Any, **extras: Any) -> Any:
+    def record_result(self, value: Any, *, bytes_max: int | None = None, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.
 
-        ``extras`` are further fields of the record. Raises ``StepFailed`` if the result cannot be serialized.
+        ``extras`` are further fields of the record. Raises ``StepFailed`` if the result cannot be serialized, or if it
+        exceeds ``bytes_max``.
         """
         hint, data = self._hint, None
         try:
@@ -635,6 +636,8 @@ class DurableOperation(Call):
                 content_type, data = "", None
             else:
                 content_type, data = encode(self._result_codec, value, hint)
+                if bytes_max is not None and len(data) > bytes_max:
+                    raise InvalidRequest(f"it is larger than {bytes_max:,} bytes")
             stored_value = self._decode_result(content_type, data)
         except InvalidRequest as error:
             raise StepFailed(invalid_result_message(f"step {self.name}", error)) from error

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
 from tq.errors import StaleFence, TqError, Unsupported
+from tq.model import step_record
 from tq.model.enums import ReportOutcome
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Snooze, Stopped
@@ -107,7 +108,8 @@ class StepWriter:
         if len(record) > limits.STEP_LOG_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
-                    f"a step ran, but its result is too large to store: {len(record):,} bytes, and the limit is "
+                    f"step {step_record.decode(record).name} ran, but its result is too large to store: "
+                    f"{len(record):,} bytes, and the limit is "
                     f"{limits.STEP_LOG_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
                 )
             )
