@@ -203,7 +203,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     },
     "client": {"_thread", "anyio", "asyncio", "contextvars", "datetime", "os", "queue", "select", "socket", "sys", "threading", "warnings", "weakref"},
     "worker": {
-        "annotationlib", "asyncio", "concurrent.futures", "contextvars", "gc", "importlib", "linecache", "locale", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
+        "annotationlib", "anyio", "asyncio", "concurrent.futures", "contextvars", "gc", "importlib", "linecache", "locale", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
         "structlog.get_logger", "subprocess", "sys", "sysconfig", "threading", "trio", "warnings", "weakref", "zlib",
     },
     "app": {"annotationlib", "anyio", "contextvars", "datetime", "os", "pathlib", "sys", "threading", "warnings"},

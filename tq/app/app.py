@@ -697,7 +697,7 @@ class App(CopiedByReference):
         """Return each schedule's name and definition in the form that a worker sends to the broker."""
         return self._crons.plans()
 
-    def resource(self, name: str) -> Callable[[F], F]:
+    def resource(self, name: str, *, lazy: bool = False) -> Callable[[F], F]:
         """Return a decorator that registers a factory for a resource, such as a connection pool.
 
         A worker calls the factory at startup, and passes the value to each task parameter whose default is
@@ -706,6 +706,8 @@ class App(CopiedByReference):
 
         Args:
             name: The name by which tasks request the resource.
+            lazy: Call the factory only when a task first needs the resource. If the factory raises, the attempt fails
+                with ``ResourceFailed``, and the next one calls it again.
 
         Raises:
             ConfigError: Another resource has this name.
@@ -722,7 +724,7 @@ class App(CopiedByReference):
                 return http.get(url).text
             ```
         """
-        return resource_decorator(self.resources, name)
+        return resource_decorator(self.resources, name, lazy=lazy)
 
     @property
     def tasks(self) -> Mapping[str, Task[..., Any] | AsyncTask[..., Any]]:

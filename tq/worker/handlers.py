@@ -18,7 +18,7 @@ from tq.errors import ConfigError
 from tq.model.batches import BatchRule
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
 from tq.worker.process_state.green_threads import reject_green_patches
-from tq.worker.resource_marker import requested_resources
+from tq.worker.resource_marker import LazyFactory, requested_resources
 
 Executor = Literal["thread", "process", "async", "asyncio"]
 Function = Callable[..., Any]
@@ -308,13 +308,15 @@ def _can_have_handlers(value: object) -> bool:
     return isinstance(value, Handlers) or isinstance(getattr(type(value), "handlers", None), (Handlers, property))
 
 
-def resource_decorator(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F], F]:
+def resource_decorator(resources: dict[str, Callable[..., Any]], name: str, *, lazy: bool = False) -> Callable[[F], F]:
     """Return a decorator that registers a factory under the name. Raises ``ConfigError`` if the name is taken."""
+    if not isinstance(lazy, bool):
+        raise ConfigError(f"resource {name!r} has lazy={lazy!r}. Use True or False.")
     if name in resources:
         raise ConfigError(f"resource {name!r} is already registered. Give each factory its own name.")
 
     def add(factory: F) -> F:
-        resources[name] = factory
+        resources[name] = LazyFactory(factory) if lazy else factory
         return factory
 
     return add

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
-from functools import partial
 from typing import Any
 
 import attrs
@@ -23,6 +22,7 @@ from tq.worker.attempts.failure import Failure, FailureCallback
 from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
+from tq.worker.lazy_resources import inject
 
 Function = Callable[[bytes, Context], Any]
 
@@ -215,9 +215,8 @@ def prepare_handlers(
         function = handler.function
         if (handler.executor == "process") == child:
             if handler.resources:
-                function = partial(
-                    function, **{name: resources[resource] for name, resource in handler.resources.items()}
-                )
+                arguments = {name: resources[resource] for name, resource in handler.resources.items()}
+                function = inject(function, arguments, is_async=handler.is_async)
             function = apply_middleware(function, layers, is_async=handler.is_async)
         prepared.add(attrs.evolve(handler, function=function))
     return prepared

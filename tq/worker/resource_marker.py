@@ -77,3 +77,13 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
 
         return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
     return inspect.signature(function)
+
+
+class LazyFactory:
+    """A factory that was registered with ``lazy=True``."""
+
+    def __init__(self, factory: Callable[..., Any]) -> None:
+        self.__wrapped__ = factory
+
+    def __call__(self) -> Any:
+        return self.__wrapped__()

@@ -18,8 +18,8 @@ The handlers that request a resource determine where it is created:
 - A resource that no handler requests is still created in the worker, for its side effects.
 
 Resources are created in registration order, ``def`` factories before ``async def`` ones, and closed in reverse order.
-All of them exist before the worker opens a session. A failing factory therefore stops the worker before it claims a
-task, whereas lazy creation would fail every claimed task.
+They exist before the worker opens a session, so a failing factory stops the worker before it claims a task. Those with
+``lazy=True`` are the exception (``lazy_resources.py``).
 """
 
 from __future__ import annotations
@@ -36,13 +36,16 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
+from functools import partial
 from typing import Any, Final, Literal
 
 import attrs
 
 from tq.errors import ConfigError, ResourceFailed
 from tq.worker.handlers import Handler, Handlers
+from tq.worker.lazy_resources import AsyncLazyResource, LazyResource
 from tq.worker.logger import get_log
+from tq.worker.resource_marker import LazyFactory
 
 Factory = Callable[..., Any]
 Location = Literal["process", "child", "trio", "asyncio"]
@@ -140,20 +143,22 @@ def create_resources(names: Iterable[str], factories: Mapping[str, Factory], sta
     Raises:
         ResourceFailed: A factory raised. The resources created before it are on the stack.
     """
-    resources = {}
-    for name in names:
-        factory = factories[name]
-        try:
-            created: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
-            # This matches what `contextmanager` creates. Any other context manager is the resource itself.
-            if isinstance(created, ContextDecorator) and isinstance(created, AbstractContextManager):
-                resources[name] = created.__enter__()
-                stack.callback(_close, name, created.__exit__)
-            else:
-                resources[name] = created
-        except (Exception, SystemExit) as error:
-            raise _creation_error(name, error) from error
-    return resources
+    return {name: _create(name, factories[name], stack) for name in names}
+
+
+def _create(name: str, factory: Factory, stack: ExitStack) -> Any:
+    if isinstance(factory, LazyFactory):
+        return LazyResource(partial(_create, name, factory.__wrapped__), stack)
+    try:
+        created: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
+        # This matches what `contextmanager` creates. Any other context manager is the resource itself.
+        if not (isinstance(created, ContextDecorator) and isinstance(created, AbstractContextManager)):
+            return created
+        resource = created.__enter__()
+    except (Exception, SystemExit) as error:
+        raise _creation_error(name, error) from error
+    stack.callback(_close, name, created.__exit__)
+    return resource
 
 
 async def create_async_resources(
@@ -164,21 +169,23 @@ async def create_async_resources(
     A generator factory yields its resource, and its remaining code is pushed onto ``stack`` as cleanup. Close ``stack``
     in the same trio or asyncio task that called this function. Raises ``ResourceFailed`` if a factory raises.
     """
-    resources = {}
-    for name in names:
-        factory = factories[name]
-        try:
-            created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
-            # A generator factory has produced an `asynccontextmanager` object, which is an instance of both these
-            # classes. Any other factory has returned a coroutine.
-            if isinstance(created, AsyncContextDecorator) and isinstance(created, AbstractAsyncContextManager):
-                resources[name] = await created.__aenter__()
-                stack.push_async_callback(_close_async, name, created.__aexit__)
-            else:
-                resources[name] = await created
-        except (Exception, SystemExit) as error:
-            raise _creation_error(name, error) from error
-    return resources
+    return {name: await _create_async(name, factories[name], stack) for name in names}
+
+
+async def _create_async(name: str, factory: Factory, stack: AsyncExitStack) -> Any:
+    if isinstance(factory, LazyFactory):
+        return AsyncLazyResource(partial(_create_async, name, factory.__wrapped__), stack)
+    try:
+        created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
+        # A generator factory has produced an `asynccontextmanager` object, which is an instance of both these classes.
+        # Any other factory has returned a coroutine.
+        if not (isinstance(created, AsyncContextDecorator) and isinstance(created, AbstractAsyncContextManager)):
+            return await created
+        resource = await created.__aenter__()
+    except (Exception, SystemExit) as error:
+        raise _creation_error(name, error) from error
+    stack.push_async_callback(_close_async, name, created.__aexit__)
+    return resource
 
 
 def _close(name: str, close: Callable[[None, None, None], object]) -> None:
