@@ -33,7 +33,18 @@ class BadArguments(Fatal):
         accept the arguments.
         """
         super().__init__(error.message)
-        self.may_fit_elsewhere = may_fit_elsewhere
+        self.may_fit_elsewhere = may_fit_elsewhere or _needs_another_codec(error)
+
+
+def _needs_another_codec(error: BaseException | None) -> bool:
+    """Return whether the error or its cause rejects a content type that the codec of another version may write.
+
+    Text is excluded, because it is typical of a payload that was written manually.
+    """
+    if not isinstance(error, InvalidRequest):
+        return False
+    content_type = error.detail.get("content_type")
+    return _needs_another_codec(error.__cause__) if content_type is None else not content_type.startswith("text/")
 
 
 class BadResult(Fatal):

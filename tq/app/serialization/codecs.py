@@ -132,6 +132,7 @@ class JsonCodec:
         if hint.__class__ is Hints:
             return self._decode_call(data, content_type, hint)
         if content_type == BYTES or (hint is bytes and content_type != JSON):
+            self._check_raw(content_type, "result")
             return bytearray(data) if hint is bytearray else data
         if not data:
             return None  # The function returned None.
@@ -186,6 +187,7 @@ class JsonCodec:
         cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
         # The function's only parameter is declared as `bytes`, and receives the payload unchanged.
         if cache.is_raw_bytes:
+            self._check_raw(content_type, "payload")
             return {next(iter(hints)): data}
         if not data:
             return {}
@@ -211,6 +213,11 @@ class JsonCodec:
             return arguments
         except ConversionError as error:
             raise _to_invalid_request(f"argument {name!r}", error.problem) from error
+
+    def _check_raw(self, content_type: str, label: str) -> None:
+        """Reject raw bytes that another codec has marked with a suffix, for example because it encrypted them."""
+        if content_type.startswith(BYTES + "+") and self.__class__ is JsonCodec:
+            _check_content_type(content_type, label)
 
     # ---- Caches --------------------------------------------------------------------------------------
 
