@@ -15,6 +15,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "docs"
 LINK = re.compile(r"\]\(([^)#:\s]+)(?:#[^)\s]*)?\)")
+CONTENTS_ROW = re.compile(r"\| \[(?P<title>.+?)\]\((?P<path>.+?)\) \| (?P<topics>.+) \|")
 
 
 def site_files() -> set[Path]:
@@ -23,6 +24,19 @@ def site_files() -> set[Path]:
     pages = [page for page in pages if not any(part.startswith(".") for part in page.relative_to(ROOT).parts)]
     linked = {(page.parent / target).resolve() for page in pages for target in LINK.findall(page.read_text("utf-8"))}
     return {*pages, *(path for path in linked if path.is_file() and path.is_relative_to(ROOT))}
+
+
+def write_llms_index(site: Path) -> None:
+    """Write the table of contents as ``llms.txt``, which links to a Markdown copy of each page."""
+    title, summary = (ROOT / "README.md").read_text("utf-8").split("\n\n")[:2]
+    lines = [title, "", "> " + " ".join(summary.split())]
+    for line in (ROOT / "docs" / "README.md").read_text("utf-8").splitlines():
+        if line.startswith("## "):
+            lines += ["", line, ""]
+        elif row := CONTENTS_ROW.fullmatch(line):
+            lines.append(f"- [{row['title']}](docs/{row['path']}): {row['topics']}")
+    shutil.copytree(BUILD / "pages", site, dirs_exist_ok=True)
+    (site / "llms.txt").write_text("\n".join(lines) + "\n", "utf-8")
 
 
 def main() -> int:
@@ -35,7 +49,10 @@ def main() -> int:
     config = shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
     # In strict mode, a link to a missing page or anchor fails the build.
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--config-file", config]
-    return subprocess.run(command, cwd=BUILD, check=False).returncode
+    status = subprocess.run(command, cwd=BUILD, check=False).returncode
+    if status == 0:
+        write_llms_index(BUILD / "site")
+    return status
 
 
 if __name__ == "__main__":
