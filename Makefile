@@ -141,7 +141,6 @@ manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; n
 	$(BIN)/python -m tests.system.deploy.kubernetes.manifests
 
 celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both tq and Redis; needs redis-server
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/integration/celery_guide/requirements.txt
 	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/integration/celery_guide
 
 platforms: $(INSTALLED)  ## check types and the availability of wheels for macOS and Windows

@@ -126,7 +126,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
         "tq.model.divergence", "tq.model.explain_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.views",
-        "tq.model.handover_record", "tq.model.hooks", "tq.model.value_record",
+        "tq.model.handover_record", "tq.model.hooks", "tq.model.notices", "tq.model.value_record",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -282,6 +282,7 @@ MAY_CATCH_EVERYTHING = [
     "tq/app/*",
     "tq/observability/log_bridge/*",
     "tq/observability/log_format.py",
+    "tq/contrib/celery_transport/channel.py",
     "tq/contrib/outbox/relay.py",
 ]
 """Modules that call users' code or probe a library, either of which may raise any exception."""

@@ -17,6 +17,7 @@ CLIENT_OPTIONS: Final = ("api_key", "ca_file", "insecure", "timeout")
 FAIL_FAST_OPTIONS: Final = {"timeout": 10.0, "unreachable_timeout": 0}
 """Client options for web requests, which must fail immediately if no broker is reachable."""
 
+_VARIABLES: Final = {"api_key": ("TQ_API_KEY", "TQ_API_KEY_FILE"), "ca_file": ("TQ_CA_FILE",)}
 _CLIENTS: Final[dict[tuple[Any, ...], Client]] = {}
 PINS: Final[dict[Any, Any]] = {}
 """Shared by all Celery connections of the process, so that a new connection cannot reach another cluster."""
@@ -51,6 +52,38 @@ def create_client(url: str, options: Mapping[str, Any], ssl: object = None) -> C
     """
     brokers, arguments = _build_client_arguments(url, options, ssl)
     return Client(brokers or None, name="celery", pins=PINS, **arguments)
+
+
+def get_broker_access(conf: Any) -> tuple[str | None, dict[str, Any]]:
+    """Return the addresses of a Celery app's brokers, and their API key and TLS arguments for ``Client``.
+
+    The addresses are None if the broker is not tq.
+    """
+    urls = conf.broker_read_url or conf.broker_url or ""
+    url = urls if isinstance(urls, str) else ";".join(urls)
+    if not url.startswith(("tq://", "tqs://")):
+        return None, {}
+    brokers, arguments = _build_client_arguments(url, conf.broker_transport_options or {}, conf.broker_use_ssl)
+    arguments.pop("timeout", None)
+    return brokers, arguments
+
+
+def get_backend_options(conf: Any, url: str) -> dict[str, Any]:
+    """Return the options of the result backend at ``url``.
+
+    On the broker's cluster, the backend inherits the API key and TLS settings that neither its own options nor the
+    environment specify. Another cluster must not receive the broker's key.
+    """
+    brokers, access = get_broker_access(conf)
+    if brokers is None or _list_locations(brokers).isdisjoint(_list_locations(parse_url(url)[0])):
+        access = {}
+    inherited = {name: value for name, value in access.items() if not any(map(os.getenv, _VARIABLES.get(name, ())))}
+    return inherited | dict(conf.get("result_backend_transport_options") or {})
+
+
+def _list_locations(brokers: str) -> set[tuple[str, str]]:
+    scheme, _, locations = brokers.partition("://")
+    return {(scheme, location) for location in locations.split(",")}
 
 
 def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:

@@ -72,5 +72,7 @@ MESSAGE_CODES_FORMAT: Final = 6
 
 # ---- Format 7 (release 0.6.0) ----
 
+NOTICES_FORMAT: Final = 7
+"""A task that ends without a worker's verdict gets a notice, if it asks for one."""
 MANIFESTS_FORMAT: Final = 7
 """The broker stores the manifests of workers."""

@@ -73,6 +73,7 @@ VALUES_FEATURE: Final = "values"
 STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
 LIMITS_FEATURE: Final = "limits"
+OPTIONAL_QUEUES_EVENT: Final = "registering without queues that the API key does not allow"
 HOOKS_FEATURE: Final = "hooks"
 BATCHES_FEATURE: Final = "batches"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
@@ -130,6 +131,7 @@ class WorkerCore:
         self._next_rid = map(to_request_id, count()).__next__
         self._next_session_id = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
         self._register_rid: int | None = None
+        self._optional_queues = settings.optional_queues
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
         self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
@@ -246,7 +248,7 @@ class WorkerCore:
             self.attempts.on_leases_lost(self.side_channel.limits.on_reply(message))
         elif isinstance(message, m.CancelRunning):
             if message.session == self.session:
-                self.attempts.cancel(message.tasks)
+                self.attempts.cancel(message.tasks, self.settings.lets_finish)
         elif isinstance(message, m.RegisterReply):
             self._on_register_reply(message)
         elif isinstance(message, m.ErrorReply):
@@ -405,9 +407,10 @@ class WorkerCore:
         # The worker lists its optional features as if they were task types. An old broker then treats each as a type
         # that no task has.
         types = [*self._handlers.types, *features][: limits.SESSION_TYPES_MAX]
+        queues = list(dict.fromkeys([*settings.queues, *self._optional_queues]))
         messages.append(
             m.RegisterWorker(
-                self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info,
+                self._register_rid, self._next_session_id, settings.name, types, queues, settings.info,
                 limits=list(settings.declared_limits) or None, hooks=hooks or None, batches=batches or None,
             )
         )  # fmt: skip
@@ -506,7 +509,7 @@ class WorkerCore:
         if reply.lost:
             self.attempts.on_leases_lost(reply.lost)
             self._reporter.drop_lost({fence for _id, fence in reply.lost}.__contains__)
-        self.attempts.cancel(reply.cancel)
+        self.attempts.cancel(reply.cancel, self.settings.lets_finish)
         if reply.drain:
             self.drain()
 
@@ -621,7 +624,11 @@ class WorkerCore:
                 request.done(error)
         elif rid == self._register_rid:
             self._register_rid = None
-            self._back_off(error)
+            if isinstance(error, PermissionDenied) and self._optional_queues:
+                self._log_event(OPTIONAL_QUEUES_EVENT, {"queues": list(self._optional_queues), "error": error.message})
+                self._optional_queues = ()
+            else:
+                self._back_off(error)
         elif rid == self._deregister_rid:
             self._deregister_rid = None
             self._back_off(error)

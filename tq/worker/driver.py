@@ -29,6 +29,7 @@ from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 from tq.worker.core import (
     INTERNAL_ERROR_EVENT,
+    OPTIONAL_QUEUES_EVENT,
     SINGLE_ITEMS_EVENT,
     UPDATE_RETRY_EVENT,
     WORKER_REJECTED_EVENT,
@@ -50,6 +51,7 @@ WARNING_EVENTS: Final = frozenset({
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
+    OPTIONAL_QUEUES_EVENT,
     STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
 })  # fmt: skip
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})

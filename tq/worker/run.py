@@ -189,6 +189,8 @@ def run_once(
         # A worker that restarts itself sets this variable if the brokers had already accepted it.
         has_registered_before=os.environ.pop(reload.HAS_REGISTERED_VARIABLE, "") != "",
     )
+    if hasattr(loaded.app, "adjust_worker_settings"):
+        settings = loaded.app.adjust_worker_settings(settings)
     worker = Worker(
         settings,
         loaded,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
@@ -29,3 +29,6 @@ class WorkerSettings:
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     has_registered_before: bool = False  # Before the worker restarted itself.
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.
+    optional_queues: tuple[str, ...] = ()  # Also served, unless the API key does not allow them.
+    # Whether a running handler may finish after a cancellation with this grace period in milliseconds.
+    lets_finish: Callable[[int], bool] = lambda _grace_ms: False

@@ -19,6 +19,7 @@ from celery import _state
 from celery.app import builtins  # noqa: F401  # Registers Celery's finalizers.
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Process, Sandbox, eventually, find_free_ports
+from tests.support.programs import program
 from tq import Client
 
 IS_FULL_RUN = "TQ_CELERY_GUIDE" in os.environ
@@ -131,7 +132,7 @@ def start_tq(sandbox: Sandbox) -> str:
 def start_redis(sandbox: Sandbox) -> str:
     (port,) = find_free_ports(1)
     options = f"--port {port} --bind 127.0.0.1 --dir {sandbox.folder} --save '' --appendonly no"
-    server = sandbox.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
+    server = sandbox.process("redis", [program("redis-server"), *options.replace("''", "").split(" ")])
     server.start()
     eventually("the process is ready", lambda: "Ready to accept" in server.tail(), server)
     return f"redis://127.0.0.1:{port}/0"

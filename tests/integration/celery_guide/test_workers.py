@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery.exceptions import TaskRevokedError
+from celery import chord
+from celery.exceptions import ChordError, TaskRevokedError
 
 from tests.integration.celery_guide.conftest import GuideApp
 from tests.integration.cluster.processes import eventually
+from tq.model.notices import NOTICE_QUEUE
 
 TIMEOUT_S = 30
 
@@ -72,6 +74,45 @@ def test_queues_at_run_time(page: GuideApp, node: str) -> None:
     assert queued.get(timeout=TIMEOUT_S) == 4
     assert "ok" in send_control(page, node, "cancel_consumer", queue="foo")
     assert [queue["name"] for queue in send_control(page, node, "active_queues")] == ["workers"]
+
+
+@pytest.mark.short
+def test_tq_workers_follows_remote_control(page: GuideApp, node: str) -> None:
+    if not page.backend.is_tq:
+        pytest.skip("only tq lists its workers")
+    worker = page.workers[0]
+    with page.client() as client:
+
+        def list_sessions() -> list[set[str]]:
+            return [set(each.queues) - {NOTICE_QUEUE} for each in client.workers() if f"-{worker.pid}-" in each.name]
+
+        for command, arguments, expected in [
+            ("add_consumer", {"queue": "extra"}, [{"workers", "extra"}]),
+            ("cancel_consumer", {"queue": "workers"}, [{"extra"}]),
+            ("cancel_consumer", {"queue": "extra"}, []),
+            ("add_consumer", {"queue": "workers"}, [{"workers"}]),
+            ("pool_grow", {}, [{"workers"}]),
+            ("pool_shrink", {}, [{"workers"}]),
+        ]:
+            assert "ok" in send_control(page, node, command, **arguments)
+            eventually(f"{command} gives {expected}", lambda expected=expected: list_sessions() == expected, worker)
+
+
+@pytest.mark.short
+def test_tq_cancel_ends_a_chord_but_a_purge_can_be_undone(page: GuideApp) -> None:
+    if not page.backend.is_tq:
+        pytest.skip("only tq can cancel and restore tasks")
+    unknown = page.app.signature("not.deployed.yet")
+    with page.client() as client, page.app.connection_for_write() as connection:
+        purged = chord([page.add.si(1, 1).set(countdown=3600)])(page.add.si(2, 2))
+        connection.default_channel.queue_purge("workers")
+        cancelled = chord([unknown])(page.add.si(2, 2))
+        client.cancel(cancelled.parent.results[0].id)
+        with pytest.raises(ChordError):
+            page.app.AsyncResult(cancelled.id).get(timeout=TIMEOUT_S)
+        client.retry(purged.parent.results[0].id)
+        assert (purged.parent.results[0].state, purged.state) == ("PENDING", "PENDING")
+        purged.parent.revoke()
 
 
 @pytest.mark.short

@@ -121,6 +121,8 @@ class Reader:
                     self.start(kind, arguments)
                 case "python", "manage.py", "tq_worker", *_:
                     self.start("worker", arguments, [sys.executable])
+                case "celery", "-A", _, "worker", *_:
+                    self.start("celery", arguments, [sys.executable, "-m", "celery"])
                 case "tq", *_:
                     self.run([*TQ_COMMAND, *arguments], expected)
                 case "export", assignment:
@@ -151,7 +153,7 @@ class Reader:
         if kind == "broker":
             eventually("the broker is serving", self.is_serving, process)
         else:
-            marker = b"outbox relay started" if kind == "outbox" else b"session opened"
+            marker = {"outbox": b"outbox relay started", "celery": b" ready."}.get(kind, b"session opened")
             eventually("the process has started", lambda: marker in process.log.read_bytes(), process, 60)
 
     def stop(self, name: str) -> None:

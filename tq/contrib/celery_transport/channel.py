@@ -17,9 +17,11 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.json import dumps
 
 from tq.client.operations.outbox import CommitHooks, current_outbox
+from tq.contrib.celery_transport import marks
 from tq.contrib.celery_transport.batch import Batch
 from tq.contrib.celery_transport.bindings import ANY_KEY
 from tq.contrib.celery_transport.consumer import Delivery, TaskConsumer
+from tq.contrib.celery_transport.endings import Ending, record_ending
 from tq.contrib.celery_transport.messages import create_delivery_tag, decode_message
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES, TRANSIENT_QUEUE, parse_declaration
 from tq.contrib.celery_transport.revoke import revoke_waiting
@@ -196,6 +198,7 @@ class Channel(virtual.Channel):
         """Cancel the queued tasks and return their number. They are retained, so ``tq retry`` can restore them."""
         tq, purged = self.connection.tq, 0
         while ids := [task.id for task in tq.list(queue=queue, state="queued", limit=CANCEL_PAGE).tasks]:
+            marks.PURGED.add(tq, ids)
             purged += sum(changed.state == "cancelled" for changed in tq.cancel_many(ids))
         return purged
 
@@ -368,6 +371,9 @@ class Channel(virtual.Channel):
             return
         while item:
             delivery = item.pop(0)
+            if delivery.ending is not None:
+                self._record_ending(delivery, delivery.ending)
+                continue
             consumer = self._find_subscription(delivery.grant.spec.queue)
             if consumer is None:
                 self._task_consumer.requeue(delivery)
@@ -381,6 +387,15 @@ class Channel(virtual.Channel):
                 if item:
                     self.connection.inbox.put((self, item))
                 raise
+
+    def _record_ending(self, delivery: Delivery, ending: Ending) -> None:
+        worker = self._worker
+        try:
+            record_ending(worker.app, ending, worker.hostname, worker.event_dispatcher)
+        except Exception as error:  # noqa: BLE001  # The user's result backend and callbacks must not stop the worker.
+            self._task_consumer.retry_later(delivery, error)
+        else:
+            self._task_consumer.acknowledge(delivery)
 
     def _find_subscription(self, queue: str) -> Subscription | None:
         return next((consumer for consumer in self._subscriptions.values() if consumer.queue == queue), None)

@@ -25,12 +25,15 @@ import attrs
 from tq import limits
 from tq.client.clock import SteadyClock
 from tq.client.models import CancelRequest, Grant
-from tq.client.operations.session import completed, id_and_fence, released
+from tq.client.operations.session import completed, failed, id_and_fence, released
 from tq.client.sync_client import Client, Session
 from tq.contrib import celery_gevent
+from tq.contrib.celery_transport.endings import Ending, read_notice
+from tq.contrib.celery_transport.messages import PLAIN_MESSAGE_TYPE
 from tq.contrib.celery_transport.retry_log import RetryLog
-from tq.errors import SessionLost, StaleFence, TqError, Unauthenticated
+from tq.errors import PermissionDenied, SessionLost, StaleFence, TqError, Unauthenticated
 from tq.model.enums import COMPLETE
+from tq.model.notices import NOTICE_QUEUE, notice_type
 from tq.protocol import outcomes
 from tq.protocol.outcomes import OutcomeItem
 
@@ -55,6 +58,7 @@ WORKER_LOST_ERROR: Final = (
 
 Result backends up to 0.4.0 compare this text, so it must not change.
 """
+NO_NOTICES_WARNING: Final = "tq: this worker cannot end the chords of revoked and expired tasks: %s"
 
 log = logging.getLogger("tq.contrib.under_celery.intake")  # logging configurations use this name
 
@@ -67,6 +71,16 @@ def _is_transient(error: TqError) -> bool:
     return error.retryable or isinstance(error, Unauthenticated)
 
 
+def list_notice_types(queues: Sequence[str], types: Sequence[str]) -> list[str]:
+    """Return the types of the notices that a consumer of these queues and task types handles."""
+    if list(types) == [PLAIN_MESSAGE_TYPE]:  # The consumer is not a Celery worker.
+        return []
+    if len(queues) >= limits.SESSION_QUEUES_MAX or len(types) + len(queues) > limits.SESSION_TYPES_MAX:
+        log.warning(NO_NOTICES_WARNING, "it has too many queues or task types. Divide them among several workers")
+        return []
+    return list(dict.fromkeys(map(notice_type, queues)))
+
+
 @attrs.define(eq=False)
 class Delivery:
     """A task that this worker holds.
@@ -75,6 +89,7 @@ class Delivery:
         acks_early: Celery acknowledges the task before it has finished.
         has_finished: Celery is done with the task.
         error: The type, message and traceback of a failed run.
+        ending: The ending that Celery must record, instead of running the task.
     """
 
     session: Session
@@ -82,6 +97,7 @@ class Delivery:
     acks_early: bool = False
     has_finished: bool = False
     error: tuple[str, str, str] | None = None
+    ending: Ending | None = None
     marker: bytes | None = None  # The checkpoint for the next worker that receives the task.
     on_finished: Callable[[], None] | None = None  # Reports the outcome of a task that was acknowledged early.
 
@@ -128,6 +144,7 @@ class TaskConsumer:
         self._unacked_count = 0  # Deliveries that are neither acknowledged nor requeued.
         self._session: Session | None = None  # The session that makes claims.
         self._session_scope: tuple[list[str], list[str]] | None = None  # That session's queues and types.
+        self._notice_queues: list[str] = []  # The queues that the session has in addition to its scope.
         self._claim_seq = 1
         self._is_claiming = False  # A claim is waiting for its response.
         self._retired_sessions: list[Session] = []  # Earlier sessions that still hold tasks.
@@ -233,6 +250,12 @@ class TaskConsumer:
         )
         self._release_slot()
 
+    def retry_later(self, delivery: Delivery, error: Exception) -> None:
+        """Fail the attempt to record an ending, so that the broker delivers it again after a backoff."""
+        log.error("tq: cannot record the end of a task in Celery, and will retry: %r", error, exc_info=error)
+        self._enqueue_report(delivery, failed(delivery.grant, error, permanent=False, retry_after=None))
+        self._release_slot()
+
     def close(self) -> None:
         """Send the pending reports, and release the remaining tasks."""
         if self._closed.is_set():
@@ -316,14 +339,19 @@ class TaskConsumer:
             capacity, queues = demand
             try:
                 session = self._get_session(queues)
-                if self._is_session_outdated():  # The queues or task types changed while the session was being opened.
+                # The queues or task types may have changed while the session was being opened.
+                if session is None or capacity <= 0 or self._is_session_outdated():
                     continue
                 rotation += 1  # tq prefers the first queue and Celery prefers none, so rotate them.
+                queues = [*queues, *self._notice_queues]
                 first = rotation % len(queues)
                 self._is_claiming = True
                 try:
                     grants = session.claim(
-                        capacity, CLAIM_WAIT_S, queues=[*queues[first:], *queues[:first]], seq=self._claim_seq
+                        capacity,
+                        CLAIM_WAIT_S,
+                        queues=[*queues[first:], *queues[:first]],
+                        seq=self._claim_seq,
                     )
                 finally:
                     self._is_claiming = False
@@ -351,29 +379,46 @@ class TaskConsumer:
                     self._deliver(accepted)
 
     def _wait_for_capacity(self) -> tuple[int, list[str]] | None:
-        """Wait until tasks may be claimed, and return their number and the queues. Returns None after closing."""
+        """Wait until tasks may be claimed or the session must be replaced, and return the capacity and the queues.
+
+        Returns None after closing.
+        """
         with self._changed:
             while not self._closed.is_set():
                 capacity = min(self._prefetch_limit - self._unacked_count, limits.SESSION_TASKS_MAX)
-                if self._queues and capacity > 0:
+                if (self._queues and capacity > 0) or self._is_session_outdated():
                     return capacity, self._queues
                 self._changed.wait()
         return None
 
-    def _get_session(self, queues: list[str]) -> Session:
-        """Return a worker session that is registered for these queues and the current task types.
+    def _get_session(self, queues: list[str]) -> Session | None:
+        """Return a worker session for these queues and the current task types, or None if there are no queues.
 
         A session's queues and types are fixed, so a new session is opened when either changes. The old session is kept
         in ``_retired_sessions``, because it may still hold tasks.
         """
         scope = queues, list(self._get_types())
         if self._session is None or scope != self._session_scope:
-            session = self._client.register_worker(scope[1], queues, on_cancel=self._cancel)
+            session = self._open_session(*scope) if queues else None
             if self._session is not None:
                 self._retired_sessions.append(self._session)
             # A session's claims are numbered from 1, so that the broker can recognize a repeated claim.
             self._session, self._session_scope, self._claim_seq = session, scope, 1
+            self._recheck.set()
         return self._session
+
+    def _open_session(self, queues: list[str], types: list[str]) -> Session:
+        """Register a session that also claims the notices about its queues, if the API key allows that."""
+        if notice_types := list_notice_types(queues, types):
+            self._notice_queues = [NOTICE_QUEUE]
+            try:
+                return self._client.register_worker(
+                    [*types, *notice_types], [*queues, NOTICE_QUEUE], on_cancel=self._cancel
+                )
+            except PermissionDenied as error:
+                log.warning(NO_NOTICES_WARNING, error)
+        self._notice_queues = []
+        return self._client.register_worker(types, queues, on_cancel=self._cancel)
 
     def _is_session_outdated(self) -> bool:
         """Return whether the queues or task types have changed since the session was opened.
@@ -407,14 +452,30 @@ class TaskConsumer:
         with self._changed:
             self._unacked_count += 1
             is_consuming = delivery.grant.spec.queue in self._queues and not self._closed.is_set()
-        if delivery.grant.checkpoint == STARTED_MARKER:
-            delivery.error = WORKER_LOST_ERROR
-            self.reject(delivery)
-        elif is_consuming:
+        grant = delivery.grant
+        if grant.queue == NOTICE_QUEUE:
+            return self._accept_notice(delivery)
+        if grant.checkpoint == STARTED_MARKER:
+            _type, message, _traceback = delivery.error = WORKER_LOST_ERROR
+            if grant.type == PLAIN_MESSAGE_TYPE:
+                self.reject(delivery)
+                return False
+            delivery.ending = Ending(grant.id, grant.payload, "dead", was_delivered=True, error=message)
             return True
-        else:
+        if not is_consuming:
             self.requeue(delivery)
-        return False
+        return is_consuming
+
+    def _accept_notice(self, delivery: Delivery) -> bool:
+        """Read the task that a notice refers to, and return whether Celery has to record its ending."""
+        try:
+            delivery.ending = read_notice(self._client, delivery.grant.payload)
+        except TqError as error:
+            self.retry_later(delivery, error)
+            return False
+        if delivery.ending is None:
+            self.acknowledge(delivery)
+        return delivery.ending is not None
 
     def _run_reports(self) -> None:
         """Send queued checkpoints and task outcomes to the broker in batches, until the consumer closes.
@@ -484,6 +545,8 @@ class TaskConsumer:
             self._recheck.clear()
             if self._is_claiming and self._is_session_outdated():
                 self._interrupt_claim()
+            for session in [session for session in self._retired_sessions if not session.held]:
+                self._renew(session, retry_log)  # This closes it, so that `tq workers` lists the worker only once.
             now_s, sessions = self._clock.monotonic_s(), self._list_sessions()
             # Renew now if a heartbeat would be overdue by the next iteration.
             if any(now_s - self._last_heartbeat_s + RETRY_S > session.heartbeat_every for session in sessions):

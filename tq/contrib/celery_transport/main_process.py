@@ -35,6 +35,7 @@ from celery.utils.log import ColorFormatter
 
 from tq import portability
 from tq.contrib.celery_transport import scheduled_runs
+from tq.contrib.celery_transport.ignored_extensions import list_ignored_extensions
 from tq.contrib.celery_transport.ping import PingResponder
 from tq.errors import ConfigError
 from tq.worker.executors import child
@@ -89,6 +90,12 @@ class WorkerLifecycle(worker.Worker):
 
     def signal_setup(self) -> None:
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
+
+    def warn_about_extensions(self) -> None:
+        for extension in list_ignored_extensions(self.app):
+            logging.getLogger("tq.contrib.under_celery.runner").warning(
+                "tq: `tq worker --celery` ignores %s. If you need it, run `celery worker` instead", extension
+            )
 
     def signal_ready(self) -> None:
         signals.worker_ready.send(sender=self)
@@ -156,11 +163,9 @@ class MainProcess:
         # The process ID arrives in the same integer format as an exit code.
         return ForkedProcess(EXIT_CODE.unpack(response)[0], parent_socket)
 
-    def respond_to_pings(self, app: Any, node_name: str) -> None:
-        """Arrange to respond to ``celery inspect ping`` once the worker is ready, for as long as the main process is
-        alive.
-        """
-        self._ping_responder = PingResponder(app, node_name, self._is_alive)
+    def listen_for_commands(self, app: Any, node_name: str, terminate: Callable[[str], None]) -> None:
+        """Arrange to handle pings and terminations once the worker is ready. See ``PingResponder``."""
+        self._ping_responder = PingResponder(app, node_name, self._is_alive, terminate)
 
     def _is_alive(self) -> bool:
         return not portability.has_child_exited(self.pid)
@@ -222,6 +227,7 @@ def _run_main_process(control: socket.socket, parent: int, create_lifecycle: Cal
             signal.signal(number, _ignore_signal)  # The worker decides when this process exits.
         lifecycle = create_lifecycle()
         lifecycle.signal_setup()
+        lifecycle.warn_about_extensions()  # Signal receivers may have added some.
         control.send(b"\0")
         ForkLoop(control, lifecycle).run()
         lifecycle.signal_shutdown()

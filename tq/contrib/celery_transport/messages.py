@@ -12,6 +12,7 @@ import uuid
 from contextvars import ContextVar
 from typing import Any, Final
 
+from kombu.serialization import prepare_accept_content
 from kombu.transport import virtual
 from kombu.utils.json import dumps, loads
 
@@ -19,6 +20,7 @@ from tq import limits
 from tq.client.celery_tasks import NO_TAG as NO_TAG
 from tq.client.specs import TaskSpec
 from tq.contrib.celery_priorities import PRIORITY_BASE, PRIORITY_STEP
+from tq.model.notices import NOTICE_HEADER
 from tq.model.task_spec import JSON
 
 PLAIN_MESSAGE_TYPE: Final = "message"
@@ -56,6 +58,7 @@ def build_task_spec(
         # An expiration of zero means that the message has already expired, so it gets the shortest expiry, 1 ms.
         expires_in=None if expiration is None else max(int(expiration), 1) / 1000,
         content_type=JSON,
+        headers={NOTICE_HEADER: "1"} if name else None,
         id=task_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
         # If the tq ID is not derived from Celery's ID, a tag keeps Celery's ID searchable.
         tags=() if not id or task_id else (id[: limits.TAG_CHARS_MAX],),
@@ -112,6 +115,20 @@ def _get_submit_time(id: str | None) -> datetime.datetime:
 def decode_body(body: str, encoding: str | None = None) -> str | bytes:
     """Return a message body as its serializer produced it."""
     return virtual.Base64().decode(body) if encoding == "base64" else body
+
+
+class DecodingChannel:
+    """The minimal channel that a kombu message needs in order to decode its body."""
+
+    no_ack_consumers = None
+
+    decode_body = staticmethod(decode_body)
+
+
+def load_message(app: Any, payload: bytes, id: str) -> virtual.Message:
+    """Return the kombu message of the tq task ``id``. It decodes only the content types that ``app`` accepts."""
+    accept = prepare_accept_content(app.conf.accept_content)
+    return virtual.Message(decode_message(payload, id), DecodingChannel(), accept=accept)
 
 
 def _parse_eta(eta: str | None) -> datetime.datetime | None:

@@ -1,7 +1,7 @@
 """Responses to ``celery inspect ping`` and ``celery status`` for ``tq worker --celery``.
 
 The responder is a thread of the worker process, so it keeps responding while all slots are busy and during a graceful
-shutdown. Other remote control commands get no response.
+shutdown. It also receives ``revoke(terminate=True)``. Other remote control commands get no response.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kombu.exceptions import ChannelError, KombuError
 
+from tq.contrib.celery_transport.revoke import list_revoked_ids
 from tq.errors import TqError
 
 POLL_S: Final = 0.2
@@ -24,14 +25,18 @@ log = logging.getLogger("tq.contrib.under_celery.ping")  # logging configuration
 
 
 class PingResponder:
-    """A node of the app's control mailbox that supports only ``ping``.
+    """A node of the app's control mailbox that supports only ``ping`` and termination.
 
     Args:
         node_name: the name that ``--destination`` selects.
         is_healthy: pings get no response while this returns False.
+        terminate: stops the task with this Celery ID, if this worker is running it.
     """
 
-    def __init__(self, app: Any, node_name: str, is_healthy: Callable[[], bool]) -> None:
+    def __init__(
+        self, app: Any, node_name: str, is_healthy: Callable[[], bool], terminate: Callable[[str], None]
+    ) -> None:
+        self._terminate = terminate
         self._app = app
         self._node = app.control.mailbox.Node(node_name, handlers={"ping": _pong})
         self._is_healthy = is_healthy
@@ -73,12 +78,22 @@ class PingResponder:
                     connection.drain_events(timeout=POLL_S)
 
     def _on_message(self, body: Any, message: Any) -> None:
-        """Reply to a Celery control message if it is a ping and the worker is healthy. Ignore all other messages."""
-        if isinstance(body, dict) and body.get("method") == "ping" and self._is_healthy():
-            try:
+        """Reply to a ping if the worker is healthy, and terminate revoked tasks. Ignore all other messages."""
+        try:
+            method = body["method"]
+            if method == "ping" and self._app.conf.worker_enable_remote_control and self._is_healthy():
                 self._node.handle_message(body, message)
-            except (TypeError, ValueError, KeyError, AttributeError) as error:
-                log.warning("tq: ignored a malformed ping request: %r", error)
+            elif method == "terminate" or (method == "revoke" and body["arguments"].get("terminate")):
+                for id in list_revoked_ids(body):
+                    self._try_to_terminate(id)
+        except (TypeError, ValueError, KeyError, AttributeError) as error:
+            log.warning("tq: ignored a malformed remote control command: %r", error)
+
+    def _try_to_terminate(self, id: str) -> None:
+        try:
+            self._terminate(id)
+        except TqError as error:
+            log.warning("tq: cannot terminate the revoked task %s. Stop it with `tq cancel`: %s", id, error)
 
 
 def _pong(_state: object, **_arguments: object) -> dict[str, str]:

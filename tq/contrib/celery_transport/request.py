@@ -11,7 +11,7 @@ from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import exceptions
-from celery.worker import request
+from celery.worker import request, state
 
 from tq.contrib.celery_transport.consumer import Delivery
 from tq.contrib.celery_transport.worker_hooks import ACTIVE_REQUESTS
@@ -34,6 +34,8 @@ def unwrap_error(info: ExceptionInfo) -> BaseException:
 
 class Request(request.Request):
     """A Celery request that records a task's progress on its *delivery*, from which tq reports the task's outcome."""
+
+    is_cancelled_in_tq = False
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         """Create the request. ``_delivery`` is tq's record of the task, or None if another broker sent it."""
@@ -92,6 +94,14 @@ class Request(request.Request):
         if self._delivery is not None and type in NON_FAILURE_EVENTS:
             self._delivery.error = None
         super().send_event(type, **fields)
+
+    def revoked(self) -> bool:
+        """Discard a prefetched task that was cancelled in tq, even if this worker missed Celery's broadcast."""
+        if self._delivery is not None and self.is_cancelled_in_tq and not self.time_start:
+            state.revoked.add(self.id)
+            # Without an error, the acknowledgement would complete the task.
+            self._delivery.error = "Revoked", "the task was revoked before it started", ""
+        return bool(super().revoked())
 
     def terminate(self, pool: Any, signal: str | int | None = None) -> None:
         """Terminate the task. If it has started, record an error so that tq does not store it as completed."""

@@ -6,8 +6,8 @@
   loses the body nor starts it early. A body that is sent twice becomes one task (``messages.CURRENT_CHORD``).
 - **Concurrent writes.** A final state is never overwritten by an earlier one, because a retry can succeed before the
   run that requested it has stored its RETRY state.
-- **Missing results.** A task can finish without Celery storing anything, if it is cancelled or its worker dies. Its
-  state is then inferred from the tq task, unless the task ignores its result.
+- **Missing results.** If the broker ends a task, nothing is stored until a worker handles its notice (``endings.py``),
+  and older brokers send none. Meanwhile, its state is inferred from the tq task, unless the task ignores its result.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tq.client.clock import SteadyClock
 from tq.client.models import TaskInfo
 from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
-from tq.contrib.celery_clients import get_client, redact_url
+from tq.contrib.celery_clients import get_backend_options, get_client, redact_url
 from tq.contrib.celery_transport import outbox_chords
 from tq.contrib.celery_transport.consumer import WORKER_LOST_ERROR
 from tq.contrib.celery_transport.messages import CURRENT_CHORD, RUN_BITS, decode_message, derive_task_id
@@ -80,7 +80,7 @@ class Results(KeyValueStoreBackend):
 
     def __init__(self, app: Any, url: str, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
-        self._options = app.conf.get("result_backend_transport_options") or {}
+        self._options = get_backend_options(app.conf, url)
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self._failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         self._clock = SteadyClock()

@@ -17,6 +17,7 @@ from kombu.serialization import loads
 from tq import limits
 from tq.client.operations.outbox import use_outbox
 from tq.client.sync_client import Client
+from tq.contrib.celery_transport import marks
 from tq.contrib.celery_transport.messages import RUN_BITS, decode_body, derive_task_id
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES
 from tq.contrib.celery_transport.worker_hooks import REVOKE_GRACE_S
@@ -38,10 +39,30 @@ def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) ->
     kind = message["content-type"]  # This process created the message, so its serializer is trusted.
     body = decode_body(message["body"], message["properties"].get("body_encoding"))
     command = loads(body, kind, message["content-encoding"], accept=[kind])
-    if command.get("method") == "revoke":
-        named = command["arguments"].get("task_id")
-        for id in [named] if isinstance(named, str) else named or ():
+    if command.get("method") in ("revoke", "terminate"):
+        ids = list_revoked_ids(command)
+        marks.REVOKED.add(client, ids)
+        for id in ids:
             _revoke(client, id)
+
+
+def list_revoked_ids(command: Mapping[str, Any]) -> list[str]:
+    """Return the Celery IDs that a revoke or terminate command names."""
+    named = command["arguments"].get("task_id")
+    return [named] if isinstance(named, str) else list(named or ())
+
+
+def terminate_running(client: Client, id: str, worker: str) -> None:
+    """Stop the Celery task ``id`` if the tq worker with the name ``worker`` is running it."""
+    first_run_id = derive_task_id(id)
+    runs: list[str | uuid.UUID] = []
+    if first_run_id is None:
+        runs += [run.id for run in client.list_all(tag=id[: limits.TAG_CHARS_MAX], state="running")]
+    else:
+        runs += {str(run) for run in (first_run_id, *_list_retry_ids(client, first_run_id))}
+    for run, state in zip(runs, client.states(runs), strict=True):
+        if state == "running" and client.get(run, parts=0).worker == worker:
+            client.cancel_many([run])
 
 
 def _revoke(client: Client, id: str) -> None:

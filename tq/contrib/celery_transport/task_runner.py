@@ -2,7 +2,7 @@
 
 Celery's tracer (``celery.app.trace``) still handles each task's request, retries, callbacks, chords and results. tq
 handles leases, graceful shutdown, cancellation and restarts. A task therefore runs at least once, as with
-``task_acks_late``, and ``ping`` is the only supported remote control command.
+``task_acks_late``, and ``ping`` and ``revoke`` are the only supported remote control commands.
 
 The worker imports this module, which finds the app through an environment variable. Tasks run in forks of Celery's main
 process (``main_process.py``).
@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+import attrs
 from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.app.trace import fast_trace_task
@@ -22,17 +24,21 @@ from celery.app.utils import find_app
 from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.nodenames import default_nodename, host_format
 from celery.worker.request import Request
-from kombu.serialization import prepare_accept_content
-from kombu.transport import virtual
 
-from tq.contrib.celery_clients import PINS, parse_url
-from tq.contrib.celery_transport import scheduled_runs
+from tq.client.sync_client import Client
+from tq.contrib.celery_clients import PINS, get_broker_access
+from tq.contrib.celery_transport import marks, scheduled_runs
+from tq.contrib.celery_transport.consumer import RETRY_S, list_notice_types
 from tq.contrib.celery_transport.continuations import exempt_continuations
+from tq.contrib.celery_transport.endings import Ending, read_notice, record_ending
 from tq.contrib.celery_transport.main_process import MainProcess, WorkerLifecycle
-from tq.contrib.celery_transport.messages import decode_body, decode_message
+from tq.contrib.celery_transport.messages import decode_message, load_message
 from tq.contrib.celery_transport.request import unwrap_error
+from tq.contrib.celery_transport.revoke import terminate_running
 from tq.contrib.celery_transport.time_limits import TimeLimits
-from tq.errors import ConfigError
+from tq.contrib.celery_transport.worker_hooks import is_revocation
+from tq.errors import ConfigError, TqError
+from tq.model.notices import NOTICE_QUEUE
 from tq.protocol.outcomes import build_failure
 from tq.verdicts import Snooze, Stopped
 from tq.worker.attempts.failure import Failure
@@ -40,6 +46,7 @@ from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import Observer
 from tq.worker.process_state import telemetry
+from tq.worker.settings import WorkerSettings
 
 APP_VARIABLE: Final = "TQ_CELERY_APP"
 """The environment variable that holds ``MODULE:APP``."""
@@ -48,14 +55,6 @@ WORKER_NAME_VARIABLE: Final = "TQ_CELERY_WORKER_NAME"
 HARD_LIMIT: Final = "TimeLimitExceeded"
 
 log = logging.getLogger("tq.contrib.under_celery.runner")  # logging configurations use this name
-
-
-class DecodingChannel:
-    """The minimal channel that a kombu message needs in order to decode its body."""
-
-    no_ack_consumers = None
-
-    decode_body = staticmethod(decode_body)
 
 
 class CeleryWorkerApp:
@@ -74,19 +73,54 @@ class CeleryWorkerApp:
         # tq never retries these tasks, because Celery does that itself. They ask for no injected resources.
         for name in sorted(app.tasks):
             self.handlers.register(
-                name, partial(run_task, app, name), executor="process", give_up_on=_always_give_up, resources={}
+                name,
+                partial(run_task, app, self._is_revoked, name),
+                executor="process",
+                give_up_on=_always_give_up,
+                resources={},
             )
         self.queues = list(app.amqp.queues)
-        urls = app.conf.broker_read_url or app.conf.broker_url or ""
-        url = urls if isinstance(urls, str) else ";".join(urls)
-        self.brokers: str | None
-        self.brokers, key = parse_url(url) if url.startswith(("tq://", "tqs://")) else (None, None)
-        self.access = {} if key is None else {"api_key": key}  # The credentials with which the worker connects.
+        self.brokers, self.access = get_broker_access(app.conf)
+        self._has_tq_url = self.brokers is not None
+        self._clients: dict[int, Client] = {}  # By process ID.
+        self._worker_name = ""
         # The worker shares this record of the cluster's identity with Celery's own connections, so that they cannot
         # reach different clusters.
         self.pins = PINS
         # The process from which the task processes are forked. `__enter__` starts it.
         self.fork_server: MainProcess | None = None
+
+    def adjust_worker_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        """Make the worker handle the notices about its queues, and let revoked tasks finish."""
+        self._worker_name = settings.name
+        notice_types = list_notice_types(settings.queues, self.handlers.types)
+        for name in notice_types:
+            self.handlers.register(name, self._handle_notice, executor="process", resources={})
+        return attrs.evolve(
+            settings,
+            optional_queues=(NOTICE_QUEUE,) if notice_types else (),
+            lets_finish=lambda grace_ms: is_revocation(grace_ms / 1000),
+        )
+
+    @property
+    def _client(self) -> Client:
+        pid = os.getpid()
+        if pid not in self._clients:
+            self._clients[pid] = Client(self.brokers or None, name="celery", pins=self.pins, **self.access)
+        return self._clients[pid]
+
+    def _handle_notice(self, payload: bytes, _context: Context) -> None:
+        if ending := read_notice(self._client, payload):
+            record_ending(self._celery, ending, get_node_name())
+
+    def _is_revoked(self, id: str) -> bool:
+        try:
+            return marks.REVOKED.contains(self._client, id)
+        except TqError as error:  # Any other exception would move the task to the dead-letter queue.
+            raise Snooze(RETRY_S) from error
+
+    def _terminate(self, id: str) -> None:
+        terminate_running(self._client, id, self._worker_name)
 
     def __enter__(self) -> None:
         """Start the child process that acts as Celery's main process, and begin to answer ``celery inspect ping``.
@@ -96,9 +130,8 @@ class CeleryWorkerApp:
         """
         app, name = self._celery, get_node_name()
         self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
-        # ``brokers`` is None if the app's broker URL is not a tq URL.
-        if self.brokers is not None and app.conf.worker_enable_remote_control:
-            self.fork_server.respond_to_pings(app, name)
+        if self._has_tq_url:
+            self.fork_server.listen_for_commands(app, name, self._terminate)
 
     def __exit__(self, *error: object) -> None:
         """Do nothing. The worker itself closes the process that ``__enter__`` started."""
@@ -121,7 +154,7 @@ class LostTaskReporter(Observer):
         main process and logs it. If the task has a Sentry cron monitor, its check-in is closed as failed too.
         """
         # A task's process logs an exceeded time limit itself, before it exits.
-        if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:
+        if self._tasks.fork_server is not None and failure.type != HARD_LIMIT and failure.context.queue != NOTICE_QUEUE:
             headers = decode_message(failure.payload, failure.context.id)["headers"]
             text = f"{failure.context.type}[{headers.get('id')}]: {failure.message}"
             self._tasks.fork_server.report_lost(text, scheduled_runs.find_monitor(headers))
@@ -133,7 +166,7 @@ def get_node_name() -> str:
     return str(host_format(default_nodename(name if "@" in name else None)))
 
 
-def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
+def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: bytes, context: Context) -> None:
     """Run one Celery task in this process, and translate Celery's outcome for tq's worker.
 
     A failure is raised, so that tq stores it. ``Reject(requeue=True)`` becomes ``Snooze(0)``, which queues the task
@@ -141,16 +174,19 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
     """
     task = app.tasks[name]
     try:
-        accept = prepare_accept_content(app.conf.accept_content)
-        message = virtual.Message(decode_message(payload, context.id), DecodingChannel(), accept=accept)
+        message = load_message(app, payload, context.id)
         request = Request(message, app=app, task=task, hostname=get_node_name())
     except Exception as invalid:
         # Log the error as Celery's own worker does, because error trackers such as Sentry pick it up from the log.
         log.critical("cannot decode the message of task %s[%s]: %r", name, context.id, invalid, exc_info=True)
         raise
-    signals.task_received.send(sender=task, request=request)
     if request.revoked():  # Celery reports a task as revoked if its `expires` time has passed.
         return
+    # `revoke` cannot cancel a message that is sent later, such as a retry. Such a message has a different ID in tq.
+    if request.id != context.id and is_revoked(request.id):
+        record_ending(app, Ending(context.id, payload, "cancelled", was_delivered=False), get_node_name())
+        return
+    signals.task_received.send(sender=task, request=request)
     hard, soft = request.time_limits
     soft = soft or task.soft_time_limit or app.conf.task_soft_time_limit
     hard = hard or task.time_limit or app.conf.task_time_limit

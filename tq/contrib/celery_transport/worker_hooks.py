@@ -56,6 +56,12 @@ def is_in_task() -> bool:
     return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
 
 
+def is_revocation(grace_s: float) -> bool:
+    """Return whether a cancellation with this grace period comes from ``revoke``, and lets a running task finish."""
+    # A new leader announces only the remainder of the grace period.
+    return grace_s > REVOKE_GRACE_S / 2
+
+
 def stop_tasks(cancellations: list[CancelRequest]) -> None:
     """Terminate the Celery tasks that this worker is running and that were cancelled in tq, such as with ``tq cancel``.
 
@@ -63,9 +69,10 @@ def stop_tasks(cancellations: list[CancelRequest]) -> None:
     """
     for cancellation in cancellations:
         request = ACTIVE_REQUESTS.get(cancellation.id)
-        # A plain Celery `revoke` also arrives as a tq cancellation, marked by the grace period REVOKE_GRACE_S. It must
-        # let a running task finish, so it is ignored here.
-        if request is not None and cancellation.grace < REVOKE_GRACE_S:
+        if request is None:
+            continue
+        request.is_cancelled_in_tq = True
+        if not is_revocation(cancellation.grace):
             arguments = {"terminate": True, "destination": [request.hostname]}
             threading.Thread(
                 target=request.app.control.revoke, args=(request.id,), kwargs=arguments, daemon=True

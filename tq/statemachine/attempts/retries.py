@@ -65,9 +65,9 @@ def fail(
     if is_timed_out:
         undo.hold(ctx, task)
     if task.is_cancelling:
-        to_final(ctx, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
+        to_final(ctx, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out, has_verdict=bool(final_reason))
     elif final_reason:
-        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)
+        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason, has_verdict=True)
     elif task.attempt >= task.attempts_max:
         to_final(ctx, task, Event.FAIL, State.DEAD, Reason.ATTEMPTS, is_timed_out=is_timed_out)
     else:

@@ -7,7 +7,7 @@ from typing import Final
 from tq import limits
 from tq.model.hooks import build_hook
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.hooks import trigger
+from tq.statemachine.hooks import notices, trigger
 from tq.statemachine.tasks.submit import submit_hook
 from tq.statemachine.tasks.transitions import release_input
 from tq.statemachine.workflows.dependencies import NO_TIMES
@@ -23,6 +23,12 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     assert row is not None, f"hook {id.hex()} has a timer but is missing from the store"
     ctx.txn.delete(Table.KEYS, keys.pending_hook(id))
     watched_id, template = row[: limits.ID_BYTES], row[limits.ID_BYTES :]
+    if template == notices.UNDECIDED:
+        notice = notices.read_template(ctx, watched_id)
+        if notice is None:
+            release_input(ctx, watched_id, id)
+            return
+        template = notice
     if submit_hook(ctx, build_hook(template, id, watched_id)):
         ctx.txn.put(Table.KEYS, keys.watched_by(id), watched_id)
         # The hook has the flag HAS_PARENTS, so retries and waits expect the rows of a task whose dependencies are met.

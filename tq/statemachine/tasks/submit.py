@@ -719,11 +719,12 @@ def _create(
     queue = ctx.queues.numbers.get(spec.queue)
     settings = ctx.queue_settings.with_defaults.get(queue)  # type: ignore[arg-type]
     stored = encode(_without_dependencies(spec)) if spec.depends_on else raw
+    own_expiry_ms = spec.expires_in_ms
     if settings is not None:
         spec = _with_queue_defaults(spec, raw, settings)
     task = _new_task(ctx, spec, len(stored))
     if is_hook:
-        spec = spec._replace(expires_in_ms=None)
+        spec = spec._replace(expires_in_ms=own_expiry_ms)
         task.flags |= t.HAS_PARENTS  # Completing or purging the hook then releases the watched task.
     # One report can end a thousand attempts. It must not read a large spec for each to find its retry policy or TTL.
     is_costly_to_read = (

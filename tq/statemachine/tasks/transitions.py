@@ -29,7 +29,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record, references, undo
-from tq.statemachine.hooks import trigger
+from tq.statemachine.hooks import notices, trigger
 from tq.statemachine.limits import fair_lines, fairness, key_limits, task_limits
 from tq.statemachine.log_formats import (
     FAIR_LIMITS_FORMAT,
@@ -214,7 +214,7 @@ def to_completed(ctx: ApplyContext, task: Task, event: Event, result: list[Any])
     if not inputs.has_consumer(ctx.txn, task):
         start_result_ttl(ctx, task, ctx.time_ms)
     stored_result = cbor.dumps(result)
-    to_final(ctx, task, event, State.COMPLETED, result_bytes=len(stored_result))
+    to_final(ctx, task, event, State.COMPLETED, has_verdict=True, result_bytes=len(stored_result))
     ctx.txn.put(Table.RESULTS, task.id, stored_result)
 
 
@@ -226,6 +226,7 @@ def to_final(
     reason: Reason = Reason.NONE,
     *,
     is_timed_out: bool = False,
+    has_verdict: bool = False,
     result_bytes: int = 0,
 ) -> None:
     """Move a task to a final state, delete its timers and checkpoint, arrange its purge, and notify its dependents.
@@ -236,6 +237,8 @@ def to_final(
     If a durable task did not complete, its compensations are scheduled. They wait longer if the handler may still be
     running, which is the case after a timeout (``is_timed_out``), a deadline, or the end of a cancellation's grace
     period.
+
+    ``has_verdict`` means that a worker reported the success or the permanent failure, so that no notice is needed.
     """
     was_interrupted = is_timed_out or (task.state is State.RUNNING and event in (Event.DEADLINE, Event.GRACE))
     _change_state(ctx, task, event, state)
@@ -281,6 +284,8 @@ def to_final(
     if ctx.hooks.by_type and (template := trigger.find_template(ctx, task)):
         # After a lost lease, the worker may only have lost contact.
         _trigger_hook(ctx, task, template, may_be_running=was_interrupted or event is Event.CRASH)
+    if not has_verdict and (template := notices.find_template(ctx, task)) is not None:
+        _trigger_hook(ctx, task, template, may_be_running=False)
 
 
 def _trigger_hook(ctx: ApplyContext, task: Task, template: bytes, *, may_be_running: bool) -> None:

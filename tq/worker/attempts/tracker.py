@@ -606,7 +606,7 @@ class AttemptTracker:
 
     # ---- stopping handlers -------------------------------------------------------------------------
 
-    def cancel(self, tasks: list[list[Any]]) -> None:
+    def cancel(self, tasks: list[list[Any]], lets_finish: Callable[[int], bool] = lambda _grace_ms: False) -> None:
         """Cancel attempts at the broker's request. Each item is ``[id, fence, grace_ms]``."""
         for _id, fence, grace_ms in tasks:
             attempt = self.leased.get(fence)
@@ -614,7 +614,7 @@ class AttemptTracker:
                 continue
             if self._prefetch.remove(fence) is not None:
                 self._report_unstarted(attempt, CANCELLED)
-            else:
+            elif not lets_finish(grace_ms):
                 self._stop(attempt, StopReason.CANCEL, grace_ms)
 
     def on_leases_lost(self, tasks: list[list[Any]]) -> None:

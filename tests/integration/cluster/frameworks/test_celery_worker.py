@@ -253,3 +253,24 @@ def test_worker_signals_logging_and_database_connections(
         "worker_process_shutdown",
     ]
     assert any(f"INFO/ForkPoolWorker-1] {module}.inspect_process[{sent[0].id}]: inspecting" in line for line in lines)
+
+
+@pytest.mark.parametrize("kind", ["celery", "tq"])
+def test_worker_runs_with_a_key_that_does_not_allow_notices(kind: str, sandbox: Sandbox) -> None:
+    admin = api_keys.new(RealRandom()).text
+    file = sandbox.folder / "admin.key"
+    file.touch(0o600)
+    file.write_text(admin)
+    broker = sandbox.broker({**SHORT_LEASES, "auth": {"required": "true", "admin_key_file": str(file)}})
+    broker.start_ready()
+    if kind == "celery":
+        worker = make_worker(sandbox, broker, "-P", "solo", "-Q", "mail")
+    else:
+        worker = sandbox.worker(broker, MODULE, "--celery", "--concurrency", "1", "--queues", "mail", path=[ROOT])
+    with Client(broker.address, api_key=admin) as client:
+        queues = ("mail", "celery-*", "celery.pidbox*", "celery@*", "celeryev*", "reply.celery*")
+        key = client.create_key("worker", role="worker", queues=queues).key
+        worker.environ.update(BROKER_URL=f"tq://{broker.address}", BROKER_KEY=key)
+        worker.start()
+        eventually("it registers", lambda: [each.queues for each in client.workers()] == [("mail",)], worker)
+    assert "celery.notices" in worker.log.read_text()

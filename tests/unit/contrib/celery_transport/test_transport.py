@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from tq.contrib.celery_clients import parse_url, redact_url
+from tq.contrib.celery_clients import get_backend_options, get_broker_access, parse_url, redact_url
 from tq.contrib.celery_transport.beat import to_cron_expression
 from tq.contrib.celery_transport.delivery_queue import Inbox
 from tq.contrib.celery_transport.messages import build_task_spec, decode_message, derive_task_id
@@ -116,3 +116,15 @@ def test_descriptor_is_readable_while_items_are_queued() -> None:
 )
 def test_schedule_is_converted_to_an_expression(value: dict[str, Any], expression: str | None) -> None:
     assert to_cron_expression(crontab(**value)) == expression
+
+
+def test_only_a_backend_on_the_same_cluster_inherits_the_brokers_access(monkeypatch: pytest.MonkeyPatch) -> None:
+    conf = Celery(broker="tqs://a:1,b:1", set_as_current=False).conf
+    conf.update(broker_use_ssl={"ca_certs": "ca.pem"}, broker_transport_options={"api_key": "key", "timeout": 1})
+    access = {"api_key": "key", "ca_file": "ca.pem"}
+    assert get_broker_access(conf) == ("tqs://a:1,b:1", access)
+    assert get_backend_options(conf, "tqs://b:1") == access
+    assert get_backend_options(conf, "tqs://other:1") == get_backend_options(conf, "tq://a:1") == {}
+    conf.result_backend_transport_options = {"api_key": "own"}
+    monkeypatch.setenv("TQ_CA_FILE", "other.pem")
+    assert get_backend_options(conf, "tqs://a:1") == {"api_key": "own"}
