@@ -225,7 +225,8 @@ class StateMachine:
         commands have run, dependents and groups are updated, cached limits and counters are saved, and newly claimable
         tasks are reported.
         """
-        assert index > self.index, f"log entry {index} is out of order: entry {self.index} was already applied"
+        if index <= self.index:
+            raise AssertionError(f"log entry {index} is out of order: entry {self.index} was already applied")
         format_, time_ms, arrays = cbor.loads_entry(data)
         check_format(format_, index)
         if format_ > self._format:

@@ -188,7 +188,8 @@ class ApplyContext:
         """
         if self.submitted_spec is None or self.submitted_spec.id != id:
             raw = self.txn.get(Table.SPECS, id)
-            assert raw is not None, f"task {id.hex()} has no spec"
+            if raw is None:
+                raise AssertionError(f"task {id.hex()} has no spec")
             self.add_cost(len(raw))
             return parse(raw)
         return self.submitted_spec

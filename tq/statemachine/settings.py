@@ -24,9 +24,8 @@ class Settings:
     """The cluster-wide settings. Here, *finished* means completed, cancelled, expired or skipped, but not dead."""
 
     def __attrs_post_init__(self) -> None:
-        assert 1 <= self.crashes_max <= CRASHES_MAX_LIMIT, (
-            f"crashes_max is {self.crashes_max}: must be between 1 and {CRASHES_MAX_LIMIT}"
-        )
+        if not 1 <= self.crashes_max <= CRASHES_MAX_LIMIT:
+            raise AssertionError(f"crashes_max is {self.crashes_max}: must be between 1 and {CRASHES_MAX_LIMIT}")
 
     lease_ms: int = limits.LEASE_MS_DEFAULT
     crashes_max: int = limits.CRASHES_MAX_DEFAULT

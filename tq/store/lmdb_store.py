@@ -353,7 +353,8 @@ class LmdbStore:
         """Commit all changes and return the sync job."""
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
-        assert self._sync is None, "another checkpoint is in progress"
+        if self._sync is not None:
+            raise AssertionError("another checkpoint is in progress")
         self._check_open()
         self._clear_stale_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:

@@ -384,7 +384,8 @@ class MemoryStore:
         """Commit the current state, so that it survives a rollback. The returned job has nothing to do."""
         if applied_index < self._committed_index:
             raise AssertionError(f"the applied index decreased from {self._committed_index} to {applied_index}")
-        assert self._unsynced_undo is None, "another checkpoint is in progress"
+        if self._unsynced_undo is not None:
+            raise AssertionError("another checkpoint is in progress")
         self._check_open()
         if applied_index == self._committed_index and not self._txn.dirty_bytes:
             return None
@@ -461,7 +462,8 @@ class MemoryStore:
         after.
         """
         assert isinstance(intake, MemoryIntake)
-        assert intake.state is not None, "the snapshot must be finished before it is installed"
+        if intake.state is None:
+            raise AssertionError("the snapshot must be finished before it is installed")
         self._check_open()
         self.end_checkpoint()
         self._abort_all_copies()

@@ -37,7 +37,8 @@ class ThreadRunner:
         self._future: Future[None] | None = None
 
     def start(self, job: Job) -> None:
-        assert self._future is None, "another background job is still running"
+        if self._future is not None:
+            raise AssertionError("another background job is still running")
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, "tq-long-work")
         self._future = self._pool.submit(job)
@@ -67,7 +68,8 @@ class InlineRunner:
         self._job: Job | None = None
 
     def start(self, job: Job) -> None:
-        assert self._job is None, "another background job is still running"
+        if self._job is not None:
+            raise AssertionError("another background job is still running")
         self._job = job
 
     def poll(self) -> bool:

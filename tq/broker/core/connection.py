@@ -184,7 +184,8 @@ class Connection:
                 detail={"field": "frame", "value": size, "bound": limits.FRAME_BYTES_MAX},
             )
         if not self.is_closed and (data := self.protocol.send(reply)):
-            assert data[-1:] == _EMPTY_LIST, f"{type(reply).__name__} does not end with an empty list"
+            if data[-1:] != _EMPTY_LIST:
+                raise AssertionError(f"{type(reply).__name__} does not end with an empty list")
             # Replace the empty list with a CBOR array: 0x9a is the header of an array with a 32-bit length.
             head = b"\x9a" + len(items).to_bytes(4, "big")
             self._enqueue(encode_frame(reply.TYPE, b"".join((data[HEADER_BYTES:-1], head, *items))))

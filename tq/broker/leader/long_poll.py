@@ -178,5 +178,6 @@ def _remove_from_list(wait_lists: dict[Any, WaitList], key: object, parked: Park
 
 
 def _position_in_line(parked: ParkedClaim) -> int:
-    assert parked.position is not None, "the claim is not parked"
+    if parked.position is None:
+        raise AssertionError("the claim is not parked")
     return parked.position

@@ -90,9 +90,8 @@ class _ResultSplitter:
                 done(result, index)
             return
         assert isinstance(result, list)
-        assert len(result) == sum([count for count, _done in self._parts]), (
-            "expected one result for each submitted task"
-        )
+        if len(result) != sum([count for count, _done in self._parts]):
+            raise AssertionError("expected one result for each submitted task")
         offset = 0
         for count, done in self._parts:
             done(result[offset : offset + count], index)

@@ -92,9 +92,8 @@ class Applier:
             index = entry.index
             if index <= self.applied_index:
                 continue
-            assert index == self.applied_index + 1, (
-                f"gap in the log: entry {index} arrived after entry {self.applied_index}"
-            )
+            if index != self.applied_index + 1:
+                raise AssertionError(f"gap in the log: entry {index} arrived after entry {self.applied_index}")
             applied = self._apply(entry)
             self.applied_index = index
             self._entry_count += 1
@@ -146,7 +145,8 @@ class Applier:
 
         The state machine is created again from the store, and the applied index jumps to the snapshot's index.
         """
-        assert self.store.checkpointed_index >= self.applied_index, "the snapshot is older than the applied state"
+        if self.store.checkpointed_index < self.applied_index:
+            raise AssertionError("the snapshot is older than the applied state")
         self.machine = self._new_machine()
         self.applied_index = self.store.checkpointed_index
 

@@ -216,7 +216,8 @@ def _route_request(
         return route(HttpRequest(visible_queues, accepted.decode("latin-1")))
     if path.startswith(HEALTH_PREFIX):
         response = route(HttpRequest(ALL_QUEUES))
-        assert isinstance(response, tuple), "health routes must respond immediately"
+        if not isinstance(response, tuple):
+            raise AssertionError("health routes must respond immediately")
         return json_response(response[0], {path.removeprefix(HEALTH_PREFIX): response[0] == 200})
     return json_response(
         UNAUTHORIZED,

@@ -71,7 +71,8 @@ class Handshake:
     """
 
     def __init__(self, side: Side, secret: bytes, random: Random) -> None:
-        assert len(secret) >= SECRET_BYTES_MIN, "the caller must validate the secret's length"
+        if len(secret) < SECRET_BYTES_MIN:
+            raise AssertionError("the caller must validate the secret's length")
         self.is_done = False
         # The bytes that arrived after the end of the handshake, for the caller to process.
         self.trailing_data = b""

@@ -45,7 +45,8 @@ class SendQueue:
             return False
         self._queued_bytes += size
         if urgent:
-            assert size <= limits.PEER_CHUNK_BYTES, "an urgent message must fit in one frame"
+            if size > limits.PEER_CHUNK_BYTES:
+                raise AssertionError("an urgent message must fit in one frame")
             self._urgent.append((size, encode_frame(WHOLE, bytes((channel,)) + message)))
         else:
             self._bulk.append((channel, message))

@@ -508,7 +508,8 @@ def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
     A task with options such as a timeout must be started individually, so it has no ``HeaderClass``.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
-    assert state == _PENDING, f"task {id.hex()} is in the ready index but is not pending"
+    if state != _PENDING:
+        raise AssertionError(f"task {id.hex()} is in the ready index but is not pending")
     # The 0 is the task's reason code, which a running task does not have.
     is_plain = version == RECORD_VERSION and not flags & _GENERAL_PATH_FLAGS
     return HeaderClass(_RUNNING, flags, 0, priority, queue, type_) if is_plain else None

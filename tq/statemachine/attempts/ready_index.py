@@ -106,7 +106,8 @@ class ReadyIndex:
         """
         queue, lane = queue_lane
         remaining = self.counts_by_lane[queue_lane] - count
-        assert remaining >= 0, f"the ready count of (queue, type) {queue_lane} fell below zero"
+        if remaining < 0:
+            raise AssertionError(f"the ready count of (queue, type) {queue_lane} fell below zero")
         if remaining:
             self.counts_by_lane[queue_lane] = remaining
         else:

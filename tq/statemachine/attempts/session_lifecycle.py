@@ -147,7 +147,8 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     txn = ctx.txn
     for task_id, _fence in read_leases(txn, id):
         end_attempt(ctx, must_load(ctx, task_id))
-    assert session.held_count == 0, f"session {id.hex()} ended but still holds tasks"
+    if session.held_count != 0:
+        raise AssertionError(f"session {id.hex()} ended but still holds tasks")
     del ctx.sessions[id]
     txn.delete(Table.SESSIONS, id)
     # The session's last claim and its shutdown request (drain) are stored in separate rows.

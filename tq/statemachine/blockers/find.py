@@ -98,7 +98,8 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     spec = parse(txn.get(Table.SPECS, task.id) or b"")
     if task.state_value == key_limits.ORDER_BLOCKED:
         holder = key_limits.find_order_holder(txn, limit_ids.order)
-        assert holder is not None, f"task {task.id.hex()} is blocked by an order key that no task holds"
+        if holder is None:
+            raise AssertionError(f"task {task.id.hex()} is blocked by an order key that no task holds")
         return kinds.OrderKeyHeld(spec.order_key or "", holder, t.state_of(txn.get(Table.TASKS, holder) or b""))
     # Even a task in READY can have a closed limit, which the next claim would discover.
     for id in (limit_ids.slots, limit_ids.rate):
@@ -112,7 +113,8 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
             holders = key_limits.list_slot_holders(txn, id, LISTED_HOLDERS_MAX)
             return kinds.KeySlotsFull(key, limit.effective_concurrency, limit.running, holders)
         rate = limit.effective_rate
-        assert rate is not None, "a rate key blocks tasks but has no rate"
+        if rate is None:
+            raise AssertionError("a rate key blocks tasks but has no rate")
         key, _rate = spec.rate_key or ("", "")
         return kinds.KeyRateReached(key, rate, rate.next_start_ms(limit.moment_ns))
     return None if task.state_value == key_limits.READY else kinds.BehindSameKey()

@@ -102,7 +102,8 @@ def _sweep_slice(ctx: ApplyContext, task: Task, sweep: _Sweep) -> None:
 def _visit(ctx: ApplyContext, task: Task, passed_hashes: bytes, rows: list[tuple[bytes, bytes]]) -> None:
     """Apply the rules to ``(item ID, packed stamp)`` pairs."""
     txn, current = ctx.txn, references.read_current_stamp(ctx, task.id)
-    assert current is not None, f"task {task.id.hex()} has a sweep, but has not continued as new"
+    if current is None:
+        raise AssertionError(f"task {task.id.hex()} has a sweep, but has not continued as new")
     abandoned = []
     for id, packed in rows:
         stamp = Stamp.unpack(packed) if packed else Stamp(0, 0, ctx.time_ms)  # The first run writes no stamps.

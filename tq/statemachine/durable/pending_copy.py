@@ -51,7 +51,8 @@ class PendingCopy(NamedTuple):
         value = (
             _FILLER_ROW if old_number == FILLER else txn.get(Table.HISTORY, keys.step_log_row(self.source, old_number))
         )
-        assert value is not None, f"step record {old_number} of task {self.source.hex()} is missing"
+        if value is None:
+            raise AssertionError(f"step record {old_number} of task {self.source.hex()} is missing")
         return value
 
 

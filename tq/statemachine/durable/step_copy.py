@@ -71,7 +71,8 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
     """Continue copying step records into the task that reruns a finished one, up to SLICE_BYTES at a time."""
     copy = _pop_pending_copy(ctx, successor)
-    assert copy is not None, f"task {successor.hex()} has a copy timer, but no pending copy"
+    if copy is None:
+        raise AssertionError(f"task {successor.hex()} has a copy timer, but no pending copy")
     _copy_slice(ctx, successor, copy, SLICE_BYTES)
 
 

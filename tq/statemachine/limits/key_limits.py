@@ -160,7 +160,8 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
 def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> None:
     """Make a task unclaimable, given the two parts of its key in the READY table (see ``ready_key_parts``)."""
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
-    assert was_present, f"the ready index has no row {(lane_key + position).hex()}"
+    if not was_present:
+        raise AssertionError(f"the ready index has no row {(lane_key + position).hex()}")
     # Subtract one from the in-memory count of claimable tasks with this queue and type.
     _queue, lane = queue_lane = keys.READY_PAIR.unpack(lane_key)
     ctx.ready_index.remove(queue_lane, 1)
@@ -251,7 +252,8 @@ def leave_subqueue(
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
     was_present = txn.delete(Table.KEYS, subqueue + position)
-    assert was_present, f"task {id.hex()} is missing from its subqueue"
+    if not was_present:
+        raise AssertionError(f"task {id.hex()} is missing from its subqueue")
     if not is_head:
         return
     _remove_head(ctx, task_limits, lane_key, position)
@@ -499,7 +501,8 @@ def _remove_head(ctx: ApplyContext, task_limits: list[Limit], lane_key: bytes, p
             limit.head_count -= 1
         else:
             was_present = ctx.txn.delete(Table.KEYS, keys.limit_elsewhere(limit.id, lane_key, position))
-            assert was_present, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
+            if not was_present:
+                raise AssertionError(f"key limit {limit.id.hex()} has no row for the head of a subqueue")
             limit.elsewhere_count -= 1
 
 
@@ -572,7 +575,8 @@ def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
     had_capacity = limit.is_open(ctx.time_ms)
     if not limit.is_rate:
         limit.running += count
-        assert limit.running >= 0, f"the running count of key limit {limit.id.hex()} fell below zero"
+        if limit.running < 0:
+            raise AssertionError(f"the running count of key limit {limit.id.hex()} fell below zero")
     elif (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.consume(limit.moment_ns, ctx.time_ms, count)
     _after_change(ctx, limit, was_open=had_capacity)
@@ -688,7 +692,8 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
     if limit.head_count:
         if limit.is_rate and not limit.is_open(ctx.time_ms):
             rate = limit.effective_rate
-            assert rate is not None, "a rate key blocks tasks but has no rate"
+            if rate is None:
+                raise AssertionError("a rate key blocks tasks but has no rate")
             set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
         return True
     if limit.running or limit.elsewhere_count:
@@ -734,13 +739,15 @@ def set_timer(ctx: ApplyContext, limit: Limit, at_ms: int) -> None:
 
 
 def _task_limits(task: Task) -> KeyLimitIds:
-    assert task.limits is not None, f"task {task.id.hex()} has no key limits in its header"
+    if task.limits is None:
+        raise AssertionError(f"task {task.id.hex()} has no key limits in its header")
     return task.limits
 
 
 def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
     raw = ctx.txn.get(Table.TASKS, id)
-    assert raw is not None, f"task {id.hex()} is queued at a key limit but is missing from the store"
+    if raw is None:
+        raise AssertionError(f"task {id.hex()} is queued at a key limit but is missing from the store")
     return raw
 
 

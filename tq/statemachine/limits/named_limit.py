@@ -190,7 +190,8 @@ class NamedLimit:
 
     def release(self, now_ms: int, held_ms: int) -> None:
         """Free the slot of one charge."""
-        assert self.running, f"the running count of limit {self.id.hex()} fell below zero"
+        if not self.running:
+            raise AssertionError(f"the running count of limit {self.id.hex()} fell below zero")
         if self.value is not None and self.value.kind is _CONCURRENCY and self.running == self.value.units:
             self.freed_ms, self.held_ms = now_ms, held_ms
         self.running -= 1

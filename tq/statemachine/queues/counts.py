@@ -27,7 +27,8 @@ class TaskCounts:
         """Add to a counter. ``key`` comes from one of the ``keys.count_*`` functions."""
         previous = self._values.get(key, 0)
         value = previous + delta
-        assert value >= 0, f"count {key!r} fell below zero"
+        if value < 0:
+            raise AssertionError(f"count {key!r} fell below zero")
         self._values[key] = value
         # Remember the value from before this log entry, which also marks the counter as needing to be saved.
         if key not in self._previous:

@@ -139,5 +139,6 @@ def find_number(txn: ReadTxn, kind: bytes, name: str) -> int | None:
 def find_name(txn: ReadTxn, kind: bytes, number: int) -> str:
     """Look up the name for a number directly in the store."""
     raw = txn.get(Table.NAMES, keys.name_by_number(kind, number))
-    assert raw is not None, f"interned name {number} of kind {kind!r} is missing from the store"
+    if raw is None:
+        raise AssertionError(f"interned name {number} of kind {kind!r} is missing from the store")
     return raw.decode()

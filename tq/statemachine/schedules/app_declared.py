@@ -121,7 +121,8 @@ def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, delta: int, initial_row
     key = keys.declared(id, digest)
     raw = txn.get(Table.KEYS, key)
     row = initial_row if raw is None else cbor.loads(raw)
-    assert row is not None, f"a session's declaration of schedule {id.hex()} is missing from the store"
+    if row is None:
+        raise AssertionError(f"a session's declaration of schedule {id.hex()} is missing from the store")
     row[4] += delta
     if row[4]:
         txn.put(Table.KEYS, key, cbor.dumps(row))

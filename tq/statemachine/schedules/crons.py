@@ -161,7 +161,8 @@ def list_due(txn: ReadTxn, now_ms: int, max_count: int) -> list[Schedule]:
     for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), max_count):
         id = key[keys.TIMER_ID]
         schedule = find_by_id(txn, id)
-        assert schedule is not None, f"schedule {id.hex()} has a timer but is missing from the store"
+        if schedule is None:
+            raise AssertionError(f"schedule {id.hex()} has a timer but is missing from the store")
         schedules.append(schedule)
     return schedules
 

@@ -226,7 +226,8 @@ def expire_operation(ctx: ApplyContext, operation: bytes) -> None:
     job's final status.
     """
     raw = ctx.txn.get(Table.OPERATIONS, operation)
-    assert raw is not None, f"operation {operation.hex()} has a timer but is missing from the store"
+    if raw is None:
+        raise AssertionError(f"operation {operation.hex()} has a timer but is missing from the store")
     ctx.txn.delete(Table.OPERATIONS, operation)
     kind, status = cbor.loads(raw)
     # A finished job is also indexed by its end time, unless it has the legacy status format, which is a list.
@@ -361,7 +362,8 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             job.scanned += 1
             id = key[keys.ENDED_ID]
             raw = ctx.txn.get(Table.TASKS, id)
-            assert raw is not None, f"finished task {id.hex()} is missing from the store"
+            if raw is None:
+                raise AssertionError(f"finished task {id.hex()} is missing from the store")
             task = unpack(id, raw)
             if task.state != state:
                 continue  # It was retried along with an earlier task.

@@ -93,7 +93,8 @@ def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
 def leave_chain(txn: Txn, id: bytes) -> None:
     """Remove a replaced task from its chain, because the task is retried or purged."""
     chain = txn.get(Table.KEYS, keys.replaced(id))
-    assert chain is not None, f"task {id.hex()} is marked as replaced but has no replacement"
+    if chain is None:
+        raise AssertionError(f"task {id.hex()} is marked as replaced but has no replacement")
     txn.delete(Table.KEYS, keys.replaced(id))
     _update_chain(txn, chain, _latest_task(txn, chain), change=-1)
 

@@ -91,7 +91,8 @@ class RecordBlocks:
                 self._append(txn, new[position:])
                 return
             end = bisect_right(new, block[0][keys.TOMBSTONE_BLOCK_LAST_ID], position)
-            assert end > position, f"{new[position][:ID_BYTES].hex()} already has a tombstone"
+            if end <= position:
+                raise AssertionError(f"{new[position][:ID_BYTES].hex()} already has a tombstone")
             self._replace(txn, block, *self._merge(block[1], new[position:end]))
             position = end
 
@@ -99,7 +100,8 @@ class RecordBlocks:
         """Remove and return up to ``limit`` records that are due at ``now_ms`` from the block that ends with an ID."""
         key = self._start + last_id
         value = txn.get(Table.TOMBSTONES, key)
-        assert value is not None, f"the tombstones up to {last_id.hex()} have a timer but are missing from the store"
+        if value is None:
+            raise AssertionError(f"the tombstones up to {last_id.hex()} have a timer but are missing from the store")
         times, now, size = list(self._column(value, ID_BYTES, TIME_BYTES)), pack_time(now_ms), self._size
         due = [number for number, time in enumerate(times) if time <= now][:limit]
         offsets = [TIME_BYTES + number * size for number in due]

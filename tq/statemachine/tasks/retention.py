@@ -189,7 +189,8 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
         if ctx.is_read_budget_spent:
             break
         header = get(_TASKS, id)
-        assert header is not None, f"finished task {id.hex()} is missing from the store"
+        if header is None:
+            raise AssertionError(f"finished task {id.hex()} is missing from the store")
         fields = unpack_fields(header)
         version, _state, flags, _reason, _priority, _queue, _type, history_count, _fence, _ended_ms = fields
         if (
@@ -200,7 +201,8 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
             skipped = t.unpack(id, header)
             break
         spec = get(_SPECS, id)
-        assert spec is not None, f"task {id.hex()} has no spec"
+        if spec is None:
+            raise AssertionError(f"task {id.hex()} has no spec")
         ctx.read_bytes += len(spec) + (len(get(_RESULTS, id) or b"") if counts_results else 0)
         if history_count:
             history.delete(ctx, t.unpack(id, header))
@@ -239,7 +241,8 @@ def _delete_in_bulk(ctx: ApplyContext, ids: list[bytes], headers: list[tuple[int
     if ctx.state_format >= FINISHED_BYTES_FORMAT and retained_bytes.tracks_any(ctx):
         retained_bytes.release(ctx, ended_keys)
     deleted = txn.delete_many(Table.ENDED, ended_keys)
-    assert deleted == len(ids), "a purged task is missing from the index of finished tasks"
+    if deleted != len(ids):
+        raise AssertionError("a purged task is missing from the index of finished tasks")
     sorted_ids = sorted(ids)
     for table in (_TASKS, _SPECS, _RESULTS):
         txn.delete_many(table, sorted_ids)

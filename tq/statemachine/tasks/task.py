@@ -91,7 +91,8 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
 
 def check_transition(old: State | None, event: Event, new: State | None) -> None:
     """Stop the node if ``TRANSITIONS`` does not allow this transition."""
-    assert new in TRANSITIONS.get((old, event), ()), f"invalid task transition from {old!r} to {new!r} on {event!r}"
+    if new not in TRANSITIONS.get((old, event), ()):
+        raise AssertionError(f"invalid task transition from {old!r} to {new!r} on {event!r}")
 
 
 FINISHED_STATES: Final = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED)
@@ -444,9 +445,10 @@ def unpack(id: bytes, raw: bytes) -> Task:
         task.attempts_max, task.stale_count, task.created_ms, task.due_ms, task.expires_ms, task.deadline_ms, task.timeout_ms, task.state_value,
         task.ready_index, task.ready_ordinal,
     ) = HEADER.unpack_from(raw)  # fmt: skip
-    assert version in (RECORD_VERSION, NAMED_RECORD_VERSION), (
-        f"task {id.hex()} has record version {version}, but this node supports only up to {NAMED_RECORD_VERSION}"
-    )
+    if version not in (RECORD_VERSION, NAMED_RECORD_VERSION):
+        raise AssertionError(
+            f"task {id.hex()} has record version {version}, but this node supports only up to {NAMED_RECORD_VERSION}"
+        )
     task.state = _STATES[state]
     offset = HEADER_BYTES
     task.limits = task.named = None

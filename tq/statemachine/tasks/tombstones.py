@@ -138,7 +138,8 @@ def add_group(
 @contextmanager
 def batched(ctx: ApplyContext) -> Iterator[None]:
     """Write the tombstones of all tasks that the block purges at its end. The block must not look for them."""
-    assert ctx.new_tombstones is None, "batches of tombstones cannot be nested"
+    if ctx.new_tombstones is not None:
+        raise AssertionError("batches of tombstones cannot be nested")
     records = ctx.new_tombstones = []
     yield
     ctx.new_tombstones = None
@@ -186,7 +187,8 @@ def expire(ctx: ApplyContext, limit: int) -> int:
 
 def _expire_row(ctx: ApplyContext, id: bytes) -> None:
     raw = ctx.txn.get(Table.TOMBSTONES, id)
-    assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
+    if raw is None:
+        raise AssertionError(f"tombstone {id.hex()} has a timer but is missing from the store")
     _hash, _state, _ended_ms, _until_ms, key, *_more = cbor.loads(raw)
     if key is not None:
         ctx.txn.delete(Table.KEYS, key)

@@ -381,7 +381,8 @@ class Matcher:
         text can take in a payload.
         """
         raw = self._txn.get(Table.SPECS, task.id)
-        assert raw is not None, f"task {task.id.hex()} has no spec"
+        if raw is None:
+            raise AssertionError(f"task {task.id.hex()} has no spec")
         self.row_reads += 1
         self.spec_bytes += len(raw)
         if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):

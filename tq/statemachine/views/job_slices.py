@@ -28,7 +28,8 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     a search. It cannot be lowered, because old logs must replay identically.
     """
     raw = txn.get(Table.JOBS, operation)
-    assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
+    if raw is None:
+        raise AssertionError(f"bulk operation {operation.hex()} is not in progress")
     job = BulkJob.decode(raw)
     has_hooks = job.verb == JOB_CANCEL and bool(txn.scan(Table.KEYS, keys.HOOKS, keys.prefix_end(keys.HOOKS), 1))
     tasks_max = limits.JOB_SLICE_TASKS // 2 if has_hooks else limits.JOB_SLICE_TASKS

@@ -85,7 +85,8 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[AttemptView]) -> None
         lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:
             error = _ERRORS_BY_OUTCOME[attempt["outcome"]] or attempt["error"]
-            assert error is not None, "an attempt that timed out has an error"
+            if error is None:
+                raise AssertionError("an attempt that timed out has an error")
             attempt["error"] = [error[ERROR_TYPE], error[ERROR_MESSAGE], lines]
 
 

@@ -136,7 +136,8 @@ def queue_waits_ms(txn: ReadTxn, grants: list[Any]) -> list[int]:
     """
     waits_ms = []
     for spec in parse_each([grant[GRANT_SPEC] for grant in grants]):
-        assert isinstance(spec, Spec), "the state machine has accepted this spec"
+        if not isinstance(spec, Spec):
+            raise AssertionError("the state machine has accepted this spec")
         raw = txn.get(Table.TASKS, spec.id)
         task = None if raw is None else t.unpack(spec.id, raw)
         waits_ms.append(0 if task is None else max(0, task.started_ms - task.due_ms))
@@ -230,7 +231,8 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
     for key, value in scan(txn, Table.HELD):
         id = key[keys.HELD_ID]
         raw = txn.get(Table.TASKS, id)
-        assert raw is not None, f"leased task {id.hex()} is missing from the store"
+        if raw is None:
+            raise AssertionError(f"leased task {id.hex()} is missing from the store")
         grace_ms = None
         if t.flags_of(raw) & t.CANCELLING:  # ``state_value`` is then the end of the grace period.
             grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
@@ -353,7 +355,8 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
         return None, None, None
     key, id = row
     raw = txn.get(Table.TASKS, id)
-    assert raw is not None, f"ready task {id.hex()} is missing from the store"
+    if raw is None:
+        raise AssertionError(f"ready task {id.hex()} is missing from the store")
     same_priority_prefix = key[keys.READY_KEY_LANE_AND_PRIORITY]
     return t.due_ms_of(raw), t.type_of(raw), keys.prefix_end(same_priority_prefix)
 

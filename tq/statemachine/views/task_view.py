@@ -45,7 +45,8 @@ def task_view(
     names another task only if ``is_visible`` allows it.
     """
     raw = txn.get(Table.SPECS, task.id)
-    assert raw is not None, f"task {task.id.hex()} has no spec"
+    if raw is None:
+        raise AssertionError(f"task {task.id.hex()} has no spec")
     spec = parse(raw)
     saved_checkpoint = checkpoint.load(txn, task)
     has_due_time = task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS

@@ -206,7 +206,8 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
     """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
-    assert raw is not None, f"task {task.id.hex()} has no dependency record"
+    if raw is None:
+        raise AssertionError(f"task {task.id.hex()} has no dependency record")
     _delay_ms, _not_before_ms, _expires_in_ms, deadline_ms = TIMES.unpack_from(raw)
     start_time_limits(ctx, task, None, deadline_ms or None)
     to_waiting(ctx, task, event)
@@ -220,7 +221,8 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
     result = evaluate(txn, edges)
     if isinstance(result, tuple):  # A dependency can never be met.
         (parent, condition, state), reason = result
-        assert state is not None, f"task {task.id.hex()} depends on {parent.hex()}, which does not exist"
+        if state is None:
+            raise AssertionError(f"task {task.id.hex()} depends on {parent.hex()}, which does not exist")
         _skip(ctx, task, SkipCause(parent, condition, state), reason)
     elif not result:  # No parent is unfinished, so all dependencies are met.
         _release(ctx, task, delay_ms)
@@ -310,7 +312,8 @@ def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int
     """
     txn = ctx.txn
     dependency_row = txn.get(Table.KEYS, keys.parents(child.id))
-    assert dependency_row is not None, f"task {child.id.hex()} has no dependency record"
+    if dependency_row is None:
+        raise AssertionError(f"task {child.id.hex()} has no dependency record")
     # An edge is a (parent, condition) pair, where the condition is the outcome that the child requires of the parent.
     previous = read_edges(txn, child.id)
     edges = set(previous) - {(parent, condition)}
@@ -391,7 +394,8 @@ def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
         resume(ctx, task)
         return
     raw = ctx.txn.get(Table.KEYS, keys.parents(task.id))
-    assert raw is not None, f"task {task.id.hex()} has no dependency record"
+    if raw is None:
+        raise AssertionError(f"task {task.id.hex()} has no dependency record")
     own_delay_ms, not_before_ms, expires_in_ms, _ = TIMES.unpack_from(raw)
     own_due_ms = not_before_ms or (ctx.time_ms + own_delay_ms)
     due = own_due_ms if delay_ms is None else ctx.time_ms + delay_ms

@@ -93,7 +93,8 @@ def load(ctx: ApplyContext, id: bytes) -> Group | None:
 def must_load(ctx: ApplyContext, id: bytes) -> Group:
     """Load a group that other state refers to, and that must therefore exist."""
     group = load(ctx, id)
-    assert group is not None, f"group {id.hex()} is referenced but is missing from the store"
+    if group is None:
+        raise AssertionError(f"group {id.hex()} is referenced but is missing from the store")
     return group
 
 
