@@ -43,6 +43,13 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot reach {{ $labels.peer }}"
           description: If both nodes are running, check the network between them.
 
+      - alert: TqReplicasDisagree
+        expr: max by (job) (tq_replicas_disagreeing) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have different states, so one store is corrupt"
+          description: "`tq cluster-status` shows which node to check or rebuild."
+
       - alert: TqDiskLow
         expr: tq_disk_is_low == 1
         labels: {severity: page}

@@ -277,6 +277,7 @@ CORE_LIBRARIES = {"cbor2": ["tq/model/cbor.py"]}
 """Deterministic libraries, with the core files that may use them."""
 
 MAY_CATCH_EVERYTHING = [
+    "tq/broker/replica/entry_failure.py",
     "tq/runtime/capability.py",
     "tq/worker/*",
     "tq/app/*",

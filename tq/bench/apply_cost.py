@@ -91,6 +91,7 @@ def open_stores() -> Iterator[dict[str, Store]]:
     clock = RealClock()
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as directory:
         store = LmdbStore.open(RealDisk(directory), "store", clock)
+        store.add_checksums_if_small()
         try:
             yield {"lmdb": store, "memory": MemoryStore()}
         finally:

@@ -42,6 +42,7 @@ from tq.broker.cluster.format_gate import FORMATS_FIELD
 from tq.broker.cluster.notices import Notice
 from tq.broker.cluster.relay import RelaySink
 from tq.broker.cluster.remote_nodes import RemoteNodes
+from tq.broker.cluster.replica_comparison import compute_outcome
 from tq.broker.core.background import BackgroundRunner, InlineRunner
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext, Send
@@ -122,7 +123,7 @@ class Broker:
         self._context = context = NodeContext(
             config, store, node, disk, clock, random, cluster_id, send, new_background, self.deadlines, self.router, log
         )
-        self.replica = replica = Replica(context, self._on_applied, self._on_state_replaced)
+        self.replica = replica = Replica(context, self._on_applied, self._on_state_replaced, self._is_disputed)
         self.statistics = statistics = Statistics(context, replica)
         self.remote_nodes = remote_nodes = RemoteNodes(
             context,
@@ -215,6 +216,7 @@ class Broker:
         self.remote_nodes.format_gate.on_peer_changed(peer, is_reachable)
         if is_reachable:
             self.remote_nodes.address_announcer.announce_to(peer)
+            self.remote_nodes.comparison.on_peer_connected(peer)
             self.remote_nodes.relay.resend_closes()
             self.dispatcher.redispatch_held()
         else:
@@ -230,8 +232,9 @@ class Broker:
                 self.node.on_relayed_request(peer)
                 self._relayed_with_requests[connection] = None
                 self._serve_relayed()
-        # A notice is a one-way message. It announces a node's address, asks to join the cluster, or reports whether a
-        # member can reach a joining node.
+        # A notice is a one-way message.
+        elif notices.is_notice(Notice.OUTCOMES, message):
+            self.remote_nodes.comparison.on_notice(peer, message)
         elif notices.is_notice(Notice.ADDRESS, message):
             self.remote_nodes.address_announcer.on_notice(peer, message)
         elif notices.is_notice(Notice.JOIN_REQUEST, message):
@@ -250,6 +253,7 @@ class Broker:
 
         Each ``run_once`` or ``tick`` call lets one component do whatever is due.
         """
+        self.remote_nodes.comparison.run_once()
         self.deadlines.run_due()
         self._check_removal()
         if self.node.is_disk_stalled:
@@ -354,6 +358,7 @@ class Broker:
     def flush(self) -> None:
         """Write all queued responses to their sockets."""
         while self.unflushed:
+            self.replica.applier.check_intact()
             # Iterate over a copy, because repeatedly taking a dict's first key is quadratic. The dict's values are all
             # None, so ``pop`` returns None unless the connection was removed in the meantime.
             for connection in list(self.unflushed):
@@ -451,6 +456,9 @@ class Broker:
                 connection.send(m.GoAway(rejection.message, leader))
                 self.deadlines.call_later(DISMISS_DRAIN_MS, partial(connection.close_with_error, rejection))
 
+    def _is_disputed(self) -> bool:
+        return self.remote_nodes.comparison.is_disputed()
+
     def _own_status(self) -> dict[str, Any]:
         """Build the status report that this node sends to other nodes.
 
@@ -485,6 +493,9 @@ class Broker:
 
         ``applied`` is None if the entry has no commands.
         """
+        if self._context.peer_ids:
+            outcome = compute_outcome(self.replica.machine.task_counts.values(), applied)
+            self.remote_nodes.comparison.record(entry.index, outcome)
         if applied is None:
             self.leadership.proposer.on_applied(entry.term, entry.index, [])
             self.replica.waits.on_index_applied(entry.index)

@@ -26,7 +26,8 @@ from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.membership.other_clusters import OtherClusters
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.store.lmdb_file import find_structure_problem, read_committed_index
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY
 from tq.system import LOCK_NAME, Clock, RealDisk
 
 SYNC_SAMPLES: Final = 100

@@ -12,6 +12,7 @@ import gc
 import os
 import signal
 import sys
+import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import ExitStack
 from functools import partial
@@ -32,6 +33,8 @@ from tq.broker.core.background import ThreadRunner
 from tq.broker.core.principal import Principal
 from tq.broker.leader.disk_watch import DiskReserve
 from tq.broker.offline import rebuild
+from tq.broker.replica import damage_marker
+from tq.broker.replica.entry_failure import EntryFailed
 from tq.broker.replica.snapshot_install import stage_pending_snapshot
 from tq.broker.server import addresses, health, listen
 from tq.broker.server.certificates import CertificateMonitor
@@ -55,7 +58,9 @@ from tq.raft.log.sync import AutoSync, new_sync
 from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
+from tq.statemachine.format_version import UnsupportedFormat
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY
 from tq.system import RealClock, RealDisk, RealRandom
 from tq.version import VERSION
 
@@ -72,18 +77,22 @@ def main(config: Config) -> int:
     # LMDB can end the process with SIGBUS or SIGABRT, which would otherwise leave no trace in the log.
     faulthandler.enable(STDERR_DESCRIPTOR, all_threads=False)
     raise_open_file_limit()
-    failures: list[TqError] = []
+    failures: list[Exception] = []
     try:
         # ``serve`` returns True if the node was removed from its cluster. The node then starts again as a new, empty
         # one.
         while trio.run(serve, config):
             reset_removed_node(config)
-    except* TqError as group:
+    except* (TqError, EntryFailed, UnsupportedFormat) as group:
         failures = list(_flatten_errors(group))
     for signal_number in SIGNALS:
         # The shutdown is complete, so a late signal must not change the exit code.
         signal.signal(signal_number, signal.SIG_IGN)
-    for message in dict.fromkeys(error.message for error in failures):  # Several requests may have hit the same error.
+    # Several requests may have hit the same error.
+    by_message = {error.message if isinstance(error, TqError) else str(error): error for error in failures}
+    for message, error in by_message.items():
+        if isinstance(error, EntryFailed):
+            traceback.print_exception(error.__cause__)
         print(f"tq broker: {message}", file=sys.stderr)
     return 1 if failures else 0
 
@@ -314,9 +323,19 @@ class BrokerProcess:
         """
         config = self.config
         with ExitStack() as stack:
-            store = LmdbStore.open(
-                self.disk, STORE_DIRECTORY, self.clock, needs_copy_support=self.peers is not None, maps_free_space=True
-            )
+            try:
+                damage_marker.check(self.disk)
+                store = LmdbStore.open(
+                    self.disk,
+                    STORE_DIRECTORY,
+                    self.clock,
+                    needs_copy_support=self.peers is not None,
+                    maps_free_space=True,
+                )
+            except DataDamaged:
+                if await self._was_removed():
+                    return True
+                raise
             stack.callback(store.close)
             # A crash may have interrupted the installation of a snapshot from the leader.
             await _finish_installation(self.disk, store)
@@ -326,9 +345,8 @@ class BrokerProcess:
                     config, self.identity, self.disk, self.clock, self.random, sync, store.checkpointed_index
                 )
             except DataDamaged:
-                # The log's member list is unreadable, so only the configured peers can be asked about a removal.
-                if self.peers is not None and await self.peers.was_removed(logged_members=[]):
-                    return True  # The corrupt data no longer matters.
+                if await self._was_removed():
+                    return True
                 raise
             stack.callback(node.close)
             for repair in node.journal.repairs:
@@ -349,6 +367,7 @@ class BrokerProcess:
                     await self._reject_clients_until(self.peers, resolved, partial(self._describe_conflict, node))
                     return False
             broker = self._new_broker(store, node)
+            stack.callback(self._record_damage, store, broker)
             if isinstance(sync, AutoSync):
                 sync.is_loop_idle = lambda: not (broker.connections or node.is_leader)
             broker.status.listener_status = self.listener_status
@@ -381,6 +400,16 @@ class BrokerProcess:
             broker.replica.checkpoint()
             self._log.info("broker stopped", applied=broker.applied_index)
         return False
+
+    async def _was_removed(self) -> bool:
+        """Ask the configured peers whether this node was removed, in which case its corrupt data no longer matters."""
+        return self.peers is not None and await self.peers.was_removed(logged_members=[])
+
+    def _record_damage(self, store: LmdbStore, broker: Broker) -> None:
+        """Keep a corrupt node stopped until it is rebuilt, unless it has the only copy of the data."""
+        damage = broker.remote_nodes.comparison.damage or store.failure
+        if isinstance(damage, DataDamaged) and not broker.node.membership.is_only_voter:
+            damage_marker.store(self.disk, damage)
 
     async def _contact_peers(self, peers: PeerNetwork, node: Node) -> bool:
         """Contact the peers before this node starts serving, and return True if they report that it was removed.
@@ -588,9 +617,9 @@ async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
             await trio.sleep(0.01)
 
 
-def _flatten_errors(group: BaseExceptionGroup[TqError]) -> list[TqError]:
+def _flatten_errors(group: BaseExceptionGroup[Exception]) -> list[Exception]:
     """Return the individual errors in a nested exception group."""
-    errors: list[TqError] = []
+    errors: list[Exception] = []
     for error in group.exceptions:
         errors.extend(_flatten_errors(error) if isinstance(error, BaseExceptionGroup) else [error])
     return errors

@@ -93,6 +93,7 @@ class RaftStats(TypedDict):
 class StoreStats(TypedDict):
     """The store's sizes and counters, with the fields of ``StoreStatistics``."""
 
+    format: int
     map_bytes: int
     file_bytes: int
     used_bytes: int
@@ -150,6 +151,9 @@ class NodeStatus(TypedDict, total=False):
     commit: int
     applied: int
     checkpointed: int
+    log_format: int
+    store_format: int
+    disagreements: dict[str, int]  # The first log entry for which each of these members had another outcome.
     serving: bool
     disk_free_bytes: int
     disk_free_min_bytes: int
@@ -238,6 +242,7 @@ class NodeStats(TypedDict):
     disk_is_low: bool
     clock_offset_ms: int
     clock: str
+    replicas: dict[str, int]
     relay: dict[str, int]
     peers: PeerStates
     doors: ListenerStatus

@@ -284,6 +284,9 @@ def _peer_metrics(stats: NodeStats) -> Iterable[Metric]:
     yield Gauge(
         "tq_clock_is_wrong", "1 if this node's clock is too far off for it to be the leader", int(stats["clock"] == "far")
     )  # fmt: skip
+    replicas = stats["replicas"]
+    yield Counter("tq_replica_comparisons", "Outcomes of log entries compared with other nodes", replicas["compared"])
+    yield Gauge("tq_replicas_disagreeing", "Members whose state differs from this node's", replicas["disagreeing"])
     relayed = Gauge(
         "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
     )  # fmt: skip

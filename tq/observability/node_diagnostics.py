@@ -479,12 +479,31 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
     return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
 
 
+def _check_replica(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
+    """Return a problem if other nodes report that this node applied a log entry differently."""
+    indexes = {
+        other["id"]: index for other in cluster.nodes if (index := (other.get("disagreements") or {}).get(node["id"]))
+    }
+    if not indexes:
+        return []
+    voters = {other["id"] for other in cluster.nodes if not other.get("joining")}
+    text = f"it applied log entry {min(indexes.values())} differently from {join_names(list(indexes))}"
+    if is_down(node) and 2 * len(voters & indexes.keys()) > len(voters):
+        text = f"stopped because its store is corrupt: {text}"
+        action, command = "check its disk and memory, and rebuild it", "tq cluster rebuild --config FILE"
+    else:
+        text += ", so one of their stores is corrupt"
+        action = "start and upgrade all voters, so that a majority can decide, or stop each node in turn and check it"
+        command = "tq doctor --deep --config FILE"
+    return [Problem("replicas_disagree", "now", text, node["id"], action=action, command=command)]
+
+
 def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     """Return one node's problems with catching up, voting, its disk, its clock and its connections to peers.
 
-    If the node is down, that is its only problem. The urgency is ``now``, or ``today`` for a problem that can wait.
+    If the node is down, only that and a corrupt store are reported.
     """
-    problems: list[Problem] = []
+    problems = _check_replica(node, cluster)
 
     def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
         problems.append(Problem(code, urgency, text, node["id"], action=action, command=command))
@@ -497,7 +516,8 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
         text = f"cannot be reached: {format_reason(node.get('reason'))}"
         if connected_ids := cluster.list_connected_to(node["id"]):
             text += f", although it is still connected to {join_names(connected_ids)}"
-        report("node_down", "today" if _is_non_voter(node) else "now", text, *_advise_on_down_node(node, cluster))
+        action, command = ("", STATUS_COMMAND) if problems else _advise_on_down_node(node, cluster)
+        report("node_down", "today" if _is_non_voter(node) else "now", text, action, command)
         return problems
     if catch_up and catch_up.get("is_slow") and not is_installing_snapshot:
         text = (

@@ -33,6 +33,10 @@ FORMATS: Final = range(1, FORMAT + 1)
 _UPGRADE_ADVICE: Final = f"but this version of tq supports only formats 1 to {FORMAT}. Upgrade tq on this node"
 
 
+class UnsupportedFormat(AssertionError):
+    """A newer version wrote the log entry or the state. This stops the node, so it is not a ``TqError``."""
+
+
 def required_format(commands: Sequence[Command]) -> int:
     """Return the lowest format of an entry that can carry these commands."""
     return max([command.format for command in commands], default=1)
@@ -48,20 +52,23 @@ def preferred_format(commands: Sequence[Command]) -> int:
 
 def check_format(format_: object, index: int) -> None:
     """Stop the node if this version cannot apply the entry's format."""
-    assert format_.__class__ is int, (
-        f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"
-    )
-    assert format_ in FORMATS, f"log entry {index} has format {format_}, {_UPGRADE_ADVICE}"
+    if format_.__class__ is not int:
+        raise UnsupportedFormat(
+            f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"
+        )
+    if format_ not in FORMATS:
+        raise UnsupportedFormat(f"log entry {index} has format {format_}, {_UPGRADE_ADVICE}")
 
 
 def load(txn: ReadTxn) -> int:
     """Return the highest format of any log entry that has been applied to the stored state.
 
-    If this release of tq does not support that format, the assertion stops the node.
+    Raises UnsupportedFormat if this release of tq does not support that format.
     """
     raw = txn.get(Table.META, keys.FORMAT)
     format_ = 1 if raw is None else keys.unpack_u64(raw)
-    assert format_ in FORMATS, f"the stored state has format {format_}, {_UPGRADE_ADVICE}"
+    if format_ not in FORMATS:
+        raise UnsupportedFormat(f"the stored state has format {format_}, {_UPGRADE_ADVICE}")
     return format_
 
 

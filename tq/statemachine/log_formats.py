@@ -76,3 +76,5 @@ NOTICES_FORMAT: Final = 7
 """A task that ends without a worker's verdict gets a notice, if it asks for one."""
 MANIFESTS_FORMAT: Final = 7
 """The broker stores the manifests of workers."""
+CHECKSUMS_FORMAT: Final = 7
+"""Nodes may add row checksums to their stores, which older releases can neither open nor receive as a snapshot."""

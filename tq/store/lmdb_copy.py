@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, NoReturn
 
@@ -29,9 +29,13 @@ import lmdb
 from tq import portability
 from tq.errors import Unsupported
 from tq.limits import MIB
+from tq.store.lmdb_rows import Database, read_table, split_batches
 from tq.store.store import CopyAborted, CopyFailed
+from tq.store.tables import Table
+from tq.store.txn import Pair
 
 PIPE_BYTES = 1 * MIB
+VERIFY_PAUSE_S = 0.001  # Verification needs the GIL, so it leaves the event loop this much time after each batch.
 UNSUPPORTED_BUILD = (
     "the installed lmdb package cannot copy an open store, because it was built with LMDB_FORCE_SYSTEM or LMDB_PURE. "
     "Install the lmdb wheel from PyPI instead"
@@ -48,21 +52,43 @@ class LmdbCopy:
     """
 
     def __init__(
-        self, environment: lmdb.Environment, txn: Any, applied_index: int, path: str,
+        self, environment: lmdb.Environment, txn: Any, databases: Sequence[Database], applied_index: int, path: str,
         fail: Callable[[lmdb.Error], NoReturn], on_close: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
         self.applied_index = applied_index  # The log index of the checkpoint being copied.
         self._environment = environment
         self._txn = txn  # The read transaction that keeps the checkpoint unchanged.
+        self._databases = databases
         self._path = path
         self._fail = fail  # Marks the whole store as failed, and raises.
         self._on_close = on_close
         self._lock = threading.Lock()  # guards the pipe, whose descriptor can be reused once it is closed
-        self._is_aborted = False
+        self._aborted = threading.Event()
         self._pipe = -1  # The descriptor from which the copy is read, once the thread has started.
         self._thread: threading.Thread | None = None
         self._error: lmdb.Error | None = None  # The error that ended the copying thread, if any.
         self._is_complete = False  # The thread has written the whole copy to the pipe.
+
+    def verify(self) -> Iterator[int]:
+        for _table, rows in self.read_rows():
+            yield sum([len(key) + len(value) for key, value in rows])
+            self._aborted.wait(VERIFY_PAUSE_S)
+
+    def read_rows(self) -> Iterator[tuple[Table, list[Pair]]]:
+        """Yield all rows in verified batches, in key order. Raises CopyAborted or DataDamaged."""
+        for table in Table:
+            batches = split_batches(read_table(self._txn, self._databases, table))
+            while rows := self._read_batch(batches):
+                yield table, rows
+
+    def _read_batch(self, batches: Iterator[list[Pair]]) -> list[Pair]:
+        with self._lock:
+            if self._aborted.is_set():
+                raise CopyAborted
+            try:
+                return next(batches, [])
+            except lmdb.Error as error:
+                self._fail(error)
 
     def read(self) -> bytes:
         """Return the next bytes of the database copy, or empty bytes at its end.
@@ -72,7 +98,7 @@ class LmdbCopy:
         other LMDB error is reported as a failure of the store. Raises CopyAborted after ``abort``.
         """
         with self._lock:
-            if self._is_aborted:
+            if self._aborted.is_set():
                 raise CopyAborted
             if self._thread is None:
                 self._start()
@@ -95,9 +121,9 @@ class LmdbCopy:
     def abort(self) -> None:
         """Stop the copy and end its read transaction. This may be called more than once."""
         with self._lock:
-            if self._is_aborted:
+            if self._aborted.is_set():
                 return
-            self._is_aborted = True
+            self._aborted.set()
             self._stop_thread()
             self._txn.abort()
 

@@ -13,6 +13,8 @@ import lmdb
 import lmdb.verify
 
 from tq.errors import DataDamaged, StorageFailed, Unsupported
+from tq.model.enums import UNCHECKED_STORE_FORMAT
+from tq.store import lmdb_rows
 from tq.store.store import APPLIED_INDEX, READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
 from tq.store.tables import Table
 from tq.system import File, RealDisk, RealFile
@@ -40,7 +42,16 @@ CORRUPTION_ERRORS: Final = (
     lmdb.VersionMismatchError,
     lmdb.IncompatibleError,
     lmdb.NotFoundError,  # a table is missing, although all are created with the file
+    lmdb.BadValsizeError,  # a stored size is invalid; LmdbTxn handles invalid keys separately
+    lmdb.CursorFullError,  # the tree has a cycle
+    lmdb.PageFullError,
     lmdb.BadTxnError,  # follows an earlier error; LmdbStore.fail handles a full map separately
+)
+
+REPAIR_ADVICE: Final = (
+    "Check the disk. In a cluster, run `tq cluster rebuild` on this node while the other nodes keep running. On a "
+    "single node, run `tq restore DATA_DIR --config FILE --salvage`, which lists any data that is lost, or restore a "
+    "backup"
 )
 
 _SPACE_ERRORS = (errno.EFAULT, errno.ENOSPC, errno.EDQUOT)
@@ -130,7 +141,7 @@ def create_store(disk: RealDisk, directory: str, map_bytes: int) -> None:
     try:
         databases = [environment.open_db(table_name(table)) for table in Table]
         with environment.begin(write=True) as txn:
-            txn.put(STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"), db=databases[Table.META])
+            txn.put(STORE_FORMAT_KEY, UNCHECKED_STORE_FORMAT.to_bytes(4, "big"), db=databases[Table.META])
     finally:
         environment.close()
     file = disk.open(f"{unfinished}/{FILE_NAME}")
@@ -181,12 +192,26 @@ def find_structure_problem(path: str) -> str | None:
 
 
 def build_corruption_error(path: str, problem: str) -> DataDamaged:
-    return DataDamaged(
-        f"the store {path} is corrupt: {problem}. To inspect it, run `python -m lmdb verify DIRECTORY` on a copy of its "
-        "directory. If the journal in raft/ still starts at entry 1, move the store's directory aside and restart "
-        "the broker, which rebuilds the store from the journal. Otherwise, run `tq cluster rebuild` on a cluster "
-        "node, or restore a backup on a single node"
-    )
+    return DataDamaged(f"the store {path} is corrupt: {problem}. {REPAIR_ADVICE}")
+
+
+def check_format(stored_format: bytes | None, path: str) -> None:
+    """Raise Unsupported if a store's format row has an unknown number, or DataDamaged if the row is missing."""
+    if stored_format is None:
+        raise build_corruption_error(path, "the format number is missing")
+    if (number := int.from_bytes(stored_format, "big")) not in (UNCHECKED_STORE_FORMAT, STORE_FORMAT):
+        raise Unsupported(
+            f"{path} has store format {number}, but this version supports only formats up to {STORE_FORMAT}. Run the "
+            f"version of tq that wrote it. If no node has run a newer version, the file is corrupt. {REPAIR_ADVICE}"
+        )
+
+
+def read_applied_index(txn: lmdb.Transaction[bytes], meta: lmdb_rows.Database) -> int:
+    """Return the last log entry that a transaction's state contains. Raises ``lmdb.Error``."""
+    stored = txn.get(APPLIED_INDEX, db=meta)
+    if stored is not None and lmdb_rows.has_checksums(txn, meta):
+        stored = lmdb_rows.strip_checksum(Table.META, APPLIED_INDEX, stored)
+    return unpack_index(stored)
 
 
 def translate_error(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:
@@ -232,6 +257,6 @@ def read_committed_index(disk: RealDisk, directory: str) -> int:
         with lmdb.open(disk.real_path(directory), readonly=True, create=False, max_dbs=1, lib_version=0) as environment:
             meta = environment.open_db(table_name(Table.META), create=False)
             with environment.begin(meta) as txn:
-                return unpack_index(txn.get(APPLIED_INDEX))
+                return read_applied_index(txn, meta)
     except lmdb.Error as error:
         raise translate_error(error, disk.real_path(f"{directory}/{FILE_NAME}")) from error

@@ -8,14 +8,16 @@ name until the installation has finished.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 
 import lmdb
 
 from tq import limits
-from tq.errors import StorageFailed, Unsupported
-from tq.store import lmdb_file
-from tq.store.store import APPLIED_INDEX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
+from tq.errors import StorageFailed
+from tq.store import lmdb_file, lmdb_rows
+from tq.store.store import STORE_FORMAT_KEY
 from tq.store.tables import Table
+from tq.store.txn import Pair
 from tq.system import RealDisk, RealFile
 
 SYNC_BYTES = 16 * limits.MIB  # sync this often, so that the final sync is short
@@ -51,6 +53,25 @@ class LmdbIntake:
         if self._unsynced_bytes >= SYNC_BYTES:
             self._unsynced_bytes = 0
             self._file.sync()
+
+    def write_rows(self, batches: Iterable[tuple[Table, list[Pair]]], *, with_checksums: bool) -> None:
+        """Build the whole file from rows in key order, instead of from a copy. Raises StorageFailed or OSError."""
+        self._create_directory()
+        directory = self._disk.real_path(self._directory)
+        try:
+            with lmdb_file.open_environment(directory, limits.MAP_BYTES_INITIAL, sync=False) as environment:
+                databases = [environment.open_db(lmdb_file.table_name(table)) for table in Table]
+                self._file = file = self._disk.open(self._path)
+                for table, rows in batches:
+                    if environment.info()["map_size"] < file.size() + limits.MAP_HEADROOM_BYTES:
+                        environment.set_mapsize(file.size() + 2 * limits.MAP_HEADROOM_BYTES)
+                    with environment.begin(databases[table], write=True) as txn:
+                        stored = lmdb_rows.add_checksums(table, rows) if with_checksums else rows
+                        _consumed, added = txn.cursor().putmulti(stored, append=True)
+                    if added != len(rows):
+                        raise AssertionError(f"the rows for table {table.name} are out of order")
+        except lmdb.Error as error:
+            raise StorageFailed(f"cannot write the new store in {directory}: {error}") from error
 
     def finish(self, applied_index: int) -> None:
         """Sync the fully received snapshot, and check that it holds the state at ``applied_index``."""
@@ -111,13 +132,8 @@ def _validate(environment: lmdb.Environment, applied_index: int, real_path: str)
     """Check the snapshot's tables, format and index."""
     databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
     with environment.begin(db=databases[Table.META]) as txn:
-        store_format = int.from_bytes(txn.get(STORE_FORMAT_KEY) or b"", "big")
-        snapshot_index = unpack_index(txn.get(APPLIED_INDEX))
-    if store_format != STORE_FORMAT:
-        raise Unsupported(
-            f"the snapshot has store format {store_format}, but this version supports only format {STORE_FORMAT}. "
-            "Run the version of tq that wrote it on all nodes"
-        )
+        lmdb_file.check_format(txn.get(STORE_FORMAT_KEY), real_path)
+        snapshot_index = lmdb_file.read_applied_index(txn, databases[Table.META])
     if snapshot_index != applied_index:
         raise lmdb_file.build_corruption_error(
             real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"

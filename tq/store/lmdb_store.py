@@ -17,12 +17,9 @@ handles what LMDB does not:
   store's file. The lock file is removed first, because its reader table describes the old file.
 - Any call can encounter a corrupt page, which raises DataDamaged. Any other write error means that the disk is full or
   broken, and raises StorageFailed. Both close the store and are never retried.
-- LMDB has no checksums. Corruption is detected only if it breaks a page's structure, sometimes through an assertion
-  that aborts the process. Scans check that their results are within the requested range, so a loop over a corrupt table
-  terminates.
-
-Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
-methods. Scans can share it, because they finish before any other call moves it.
+- LMDB has no checksums, so format 2 adds one to every row (``lmdb_rows.py``). A store is created in format 1, which
+  older releases can open and receive as a snapshot, and is converted once its cluster can no longer be downgraded.
+  A corrupt page structure can also abort the process through an assertion in LMDB.
 
 Rejected alternatives:
 
@@ -32,25 +29,25 @@ Rejected alternatives:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
-from operator import itemgetter
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import lmdb
 
 from tq import limits, portability
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
+from tq.model.enums import UNCHECKED_STORE_FORMAT
 from tq.store import lmdb_copy, lmdb_file, lmdb_sync
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_sync import CommitSync
+from tq.store.lmdb_txn import LmdbTxn
 from tq.store.store import (
     APPLIED_INDEX,
     READERS_MAX,
     STORE_FORMAT,
     STORE_FORMAT_KEY,
-    BadKey,
     StoreFull,
     StoreIntake,
     StoreStatistics,
@@ -58,174 +55,11 @@ from tq.store.store import (
     unpack_index,
 )
 from tq.store.tables import Table
-from tq.store.txn import Pair
 from tq.system import Clock, RealDisk, RealFile
 
-STORE_DIRECTORY = "store"  # Within a node's data directory.
 READER_CHECK_MS: Final = limits.MINUTE_MS
-ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
+ONLINE_CONVERSION_BYTES_MAX: Final = limits.CHECKPOINT_DIRTY_BYTES  # Converting more would delay heartbeats.
 MAP_GROWTH_BYTES_MAX: Final = lmdb_file.MAP_GROWTH_BYTES_MAX
-_value_of: Final = itemgetter(1)
-
-
-class LmdbTxn:
-    """The store's write transaction. It caches the bound methods of each table's cursor, indexed by table number."""
-
-    def __init__(self, owner: LmdbStore) -> None:
-        self._owner = owner
-        # An estimate of how much the next commit must write.
-        self.dirty_bytes = 0
-
-    def rebind(self, txn: Any, databases: list[Any]) -> None:
-        """Attach this long-lived object to a new LMDB transaction, and open one cursor for each table.
-
-        The cursors' ``get`` and ``put`` methods are cached to save an attribute lookup on every access.
-        """
-        cursors = [txn.cursor(database) for database in databases]
-        self._inner = txn
-        self._databases = databases
-        self._cursors = cursors
-        self._gets = [cursor.get for cursor in cursors]
-        self._puts = [cursor.put for cursor in cursors]
-        # The new transaction has nothing to commit yet.
-        self.dirty_bytes = 0
-
-    def get(self, table: Table, key: bytes) -> bytes | None:
-        try:
-            value: bytes | None = self._gets[table](key)
-            return value
-        except lmdb.Error as error:
-            self._fail(error, table, key)
-
-    def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
-        try:
-            return dict(self._cursors[table].getmulti(keys))
-        except lmdb.Error as error:
-            self._fail(error, table, b"")
-
-    def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
-        """Return the first (key, value) with ``start <= key < stop``, or None."""
-        cursor = self._cursors[table]
-        try:
-            if cursor.set_range(start):
-                key: bytes = cursor.key()
-                if key < stop:
-                    return key, cursor.value()
-            return None
-        except lmdb.Error as error:
-            self._fail(error, table, start)
-
-    def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop=None`` means no upper
-        limit.
-
-        A key below ``start`` can only come from a corrupt file. It fails the store, so that a caller's loop cannot run
-        forever.
-        """
-        cursor = self._cursors[table]
-        rows: list[Pair] = []
-        try:
-            if limit <= 0 or not cursor.set_range(start):
-                return rows
-            for pair in cursor.iternext():
-                if stop is not None and pair[0] >= stop:
-                    break
-                rows.append(pair)
-                if len(rows) == limit:
-                    break
-        except lmdb.Error as error:
-            self._fail(error, table, start)
-        if rows and rows[-1][0] < start:
-            self._owner.fail(lmdb.CorruptedError(f"the keys of table {table.name} are out of order"))
-        return rows
-
-    def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop=None`` means no upper
-        limit.
-
-        A key at or above ``stop`` can only come from a corrupt file, and fails the store.
-        """
-        cursor = self._cursors[table]
-        rows: list[Pair] = []
-        try:
-            if limit <= 0:
-                return rows
-            # Position the cursor on the last key below stop.
-            at_or_above = stop is not None and cursor.set_range(stop)
-            if not (cursor.prev() if at_or_above else cursor.last()):
-                return rows
-            for pair in cursor.iterprev():
-                if pair[0] < start:
-                    break
-                rows.append(pair)
-                if len(rows) == limit:
-                    break
-        except lmdb.Error as error:
-            self._fail(error, table, start)
-        if rows and stop is not None and rows[-1][0] >= stop:
-            self._owner.fail(lmdb.CorruptedError(f"the keys of table {table.name} are out of order"))
-        return rows
-
-    def count(self, table: Table) -> int:
-        """Return the number of rows in a table. The key ``?`` is only a placeholder for error reporting."""
-        try:
-            entries: int = self._inner.stat(self._databases[table])["entries"]
-            return entries
-        except lmdb.Error as error:
-            self._fail(error, table, b"?")
-
-    def _fail(self, error: lmdb.Error, table: Table, key: bytes) -> NoReturn:
-        """Raise BadKey if LMDB rejected the key's length. The store translates and raises any other error."""
-        if isinstance(error, lmdb.BadValsizeError):
-            raise BadKey(table, key) from error
-        self._owner.fail(error)
-
-    def put(self, table: Table, key: bytes, value: bytes) -> None:
-        """Write a row, and add its size to the estimate of how much the next commit must write."""
-        try:
-            self._puts[table](key, value)
-        except lmdb.Error as error:
-            self._fail(error, table, key)
-        self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
-
-    def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
-        """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
-        pairs = list(pairs)
-        try:
-            self._cursors[table].putmulti(pairs)
-        except lmdb.Error as error:
-            self._fail(error, table, b"")
-        self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
-
-    def delete(self, table: Table, key: bytes) -> bool:
-        """Delete a row, and return whether it existed."""
-        cursor = self._cursors[table]
-        try:
-            if not cursor.set_key(key):
-                return False
-            cursor.delete()
-        except lmdb.Error as error:
-            self._fail(error, table, key)
-        self.dirty_bytes += ROW_OVERHEAD_BYTES
-        return True
-
-    def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
-        """Delete the rows with these keys, and return how many existed."""
-        cursor = self._cursors[table]
-        current_key, set_key, delete = cursor.key, cursor.set_key, cursor.delete
-        deleted = 0
-        key = b""
-        try:
-            for key in keys:
-                # A deletion moves the cursor to the next row, so consecutive keys need only one search.
-                # A cursor without a position reports the empty key, which therefore never counts as a match.
-                if (current_key() == key and key != b"") or set_key(key):
-                    delete()
-                    deleted += 1
-        except lmdb.Error as error:
-            self._fail(error, table, key)
-        self.dirty_bytes += deleted * ROW_OVERHEAD_BYTES
-        return deleted
 
 
 class LmdbStore:
@@ -242,7 +76,7 @@ class LmdbStore:
         self._map_bytes = map_bytes  # The configured size of the memory map.
         self._maps_free_space = maps_free_space
         self._closed = False
-        self._failure: str | None = None  # Why the store rejects all operations, once it has failed.
+        self.failure: DataDamaged | StorageFailed | None = None
         self._is_map_full = False  # LMDB rejects all use of the transaction once the memory map is full.
         self._open_copies: list[LmdbCopy] = []  # The copies in progress, for snapshots and backups.
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
@@ -253,7 +87,7 @@ class LmdbStore:
         self._checkpoints = 0
         self._checkpoint_ms_last = 0.0
         self._checkpoint_ms_max = 0.0
-        self._txn = LmdbTxn(self)
+        self._txn = LmdbTxn(self.fail)
         self._open()
 
     @staticmethod
@@ -308,7 +142,7 @@ class LmdbStore:
             self._page_bytes: int = environment.stat()["psize"]
             self._databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
             self._begin()
-            self._check_format()
+            lmdb_file.check_format(self._txn.get(Table.META, STORE_FORMAT_KEY), path)
             self._checkpointed_index = self._index = unpack_index(self._txn.get(Table.META, APPLIED_INDEX))
             self._ensure_capacity()
         except (lmdb.Error, OSError, DataDamaged, StorageFailed, Unsupported) as error:
@@ -343,6 +177,14 @@ class LmdbStore:
     def dirty_bytes(self) -> int:
         """An estimate of how many bytes the next checkpoint must write."""
         return self._txn.dirty_bytes
+
+    @property
+    def format(self) -> int:
+        return STORE_FORMAT if self._txn.has_checksums else UNCHECKED_STORE_FORMAT
+
+    def add_checksums_if_small(self) -> None:
+        if not self._txn.has_checksums and self.statistics().used_bytes <= ONLINE_CONVERSION_BYTES_MAX:
+            self._txn.add_checksums()
 
     def checkpoint(self, applied_index: int) -> None:
         self.end_checkpoint()
@@ -425,7 +267,15 @@ class LmdbStore:
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
 
     def copy(self) -> LmdbCopy:
-        copy = LmdbCopy(self._environment, self._begin_reading(), self._index, self._path, self.fail, self._forget_copy)
+        copy = LmdbCopy(
+            self._environment,
+            self._begin_reading(),
+            self._databases,
+            self._index,
+            self._path,
+            self.fail,
+            self._forget_copy,
+        )
         self._open_copies.append(copy)
         return copy
 
@@ -485,6 +335,7 @@ class LmdbStore:
             for table, stat in zip(Table, stats, strict=True)
         }
         return StoreStatistics(
+            format=self.format,
             map_bytes=info["map_size"],
             file_bytes=(info["last_pgno"] + 1) * self._page_bytes,
             used_bytes=sum(table_bytes.values()),
@@ -509,7 +360,7 @@ class LmdbStore:
         self._closed = True
         try:
             self.end_checkpoint()
-            if self._has_synced_header and self._failure is None:
+            if self._has_synced_header and self.failure is None:
                 lmdb_sync.forget_synced_header(self._disk, self._directory)
         except OSError as error:
             raise StorageFailed(f"cannot close the store {self._path}: {error.strerror}") from error
@@ -527,19 +378,19 @@ class LmdbStore:
         if isinstance(error, lmdb.MapFullError) or (self._is_map_full and isinstance(error, lmdb.BadTxnError)):
             self._is_map_full = True
             raise StoreFull from error
-        if self._failure is not None:  # this error is a consequence of the earlier one
-            raise StorageFailed(self._failure) from error
+        if self.failure is not None:  # this error is a consequence of the earlier one
+            raise StorageFailed(self.failure.message) from error
         raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
 
     def _check_open(self) -> None:
-        if self._failure is not None or self._closed:
+        if self.failure is not None or self._closed:
             raise StorageFailed(
-                f"the store {self._path} is closed{'' if self._failure is None else ' because of an earlier error'}"
+                f"the store {self._path} is closed{'' if self.failure is None else ' because of an earlier error'}"
             )
 
     def _record_failure(self, failure: DataDamaged | StorageFailed) -> DataDamaged | StorageFailed:
         """Mark the store as permanently failed, and return ``failure`` for the caller to raise."""
-        self._failure = failure.message
+        self.failure = failure
         return failure
 
     def _begin(self) -> None:
@@ -550,17 +401,6 @@ class LmdbStore:
         except lmdb.Error as error:
             raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
         self._is_map_full = False
-
-    def _check_format(self) -> None:
-        """Raise Unsupported if the file has another format version, or DataDamaged if it has none."""
-        stored_format = self._txn.get(Table.META, STORE_FORMAT_KEY)
-        if stored_format is None:
-            raise lmdb_file.build_corruption_error(self._path, "the format number is missing")
-        if (number := int.from_bytes(stored_format, "big")) != STORE_FORMAT:
-            raise Unsupported(
-                f"{self._path} has store format {number}, but this version supports only format {STORE_FORMAT}. Run "
-                "the version of tq that wrote it"
-            )
 
     def _ensure_capacity(self) -> None:
         """Extend the file to the length that LMDB has allocated, and grow the memory map if little of it is free.

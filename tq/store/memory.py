@@ -7,7 +7,7 @@ changed since the last commit. That commit's own undo log is kept until it is sy
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, NoReturn
@@ -259,6 +259,9 @@ class MemoryCopy:
         self._on_close = on_close  # Removes the copy from the store's list of open copies.
         self._chunks: list[bytes] | None = None  # The unread chunks, last first. The first read creates them.
 
+    def verify(self) -> Iterator[int]:
+        return iter(())
+
     def read(self) -> bytes:
         """Return the next chunk of the copy, or no bytes at its end. Raises CopyAborted if the copy was aborted."""
         if self.is_aborted:
@@ -345,7 +348,7 @@ class MemoryStore:
         self._open_copies: list[MemoryCopy] = []  # The copies in progress, for snapshots and backups.
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
         self._should_fail_checkpoint = False  # A test has asked for the next checkpoint to fail.
-        self._failed = False
+        self.failure: StorageFailed | None = None
         self._closed = False
         self._txn.put(Table.META, STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"))
         self._commit()
@@ -375,6 +378,13 @@ class MemoryStore:
     def dirty_bytes(self) -> int:
         return self._txn.dirty_bytes
 
+    @property
+    def format(self) -> int:
+        return STORE_FORMAT
+
+    def add_checksums_if_small(self) -> None:
+        """Do nothing, because rows in memory need no checksums."""
+
     def checkpoint(self, applied_index: int) -> None:
         self.end_checkpoint()
         self.begin_checkpoint(applied_index)
@@ -402,9 +412,9 @@ class MemoryStore:
         if self._crash_point is not None:
             self._crash_point()
         if self._should_fail_checkpoint:
-            self._failed = True
+            self.failure = StorageFailed("the checkpoint failed because a test injected a fault")
             self._txn.set_tables(_FailedTables())
-            raise StorageFailed("the checkpoint failed because a test injected a fault")
+            raise self.failure
         self._unsynced_undo, self._checkpointed_index = None, self._committed_index
         self._checkpoints += 1
         if self._crash_point is not None:
@@ -494,6 +504,7 @@ class MemoryStore:
             for table in Table
         }
         return StoreStatistics(
+            format=self.format,
             map_bytes=0,
             file_bytes=0,
             used_bytes=sum(table_bytes.values()),
@@ -513,8 +524,8 @@ class MemoryStore:
         self._abort_all_copies()
 
     def _check_open(self) -> None:
-        if self._failed or self._closed:
-            raise StorageFailed(f"the store is closed{' because of an earlier error' if self._failed else ''}")
+        if self.failure or self._closed:
+            raise StorageFailed(f"the store is closed{' because of an earlier error' if self.failure else ''}")
 
     # ---- fault injection --------------------------------------------------------------------------
 
@@ -529,7 +540,8 @@ class MemoryStore:
             self._unsynced_undo, self._committed_index = None, self._checkpointed_index
         # A failed checkpoint replaces the transaction's tables with ones that raise. Restore the real ones.
         self._txn.set_tables(self._tables)
-        self._should_fail_checkpoint = self._failed = self._closed = False
+        self._should_fail_checkpoint = self._closed = False
+        self.failure = None
 
     def full_after(self, puts: int) -> None:
         """Raise StoreFull after this many more writes, until ``grow`` is called."""

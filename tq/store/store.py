@@ -19,17 +19,19 @@ run on another thread. Only one checkpoint is in progress at a time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from attrs import frozen
 
+from tq.errors import DataDamaged, StorageFailed
 from tq.store.tables import Table
 from tq.store.txn import Txn
 
+STORE_DIRECTORY: Final = "store"  # Within a node's data directory.
 APPLIED_INDEX: Final = b"applied_index"  # META: the last entry in the checkpoint, 8 bytes, big-endian
 STORE_FORMAT_KEY: Final = b"store.format"  # META: STORE_FORMAT, 4 bytes, big-endian
-STORE_FORMAT: Final = 1
+STORE_FORMAT: Final = 2  # Every row has a checksum.
 KEY_BYTES_MAX: Final = 511  # LMDB's limit
 READERS_MAX: Final = 32
 
@@ -57,6 +59,7 @@ class BadKey(ValueError):
 class StoreStatistics:
     """The store's sizes and counters. ``file_bytes`` includes unused pages, which are reused later."""
 
+    format: int
     map_bytes: int
     file_bytes: int
     used_bytes: int
@@ -77,6 +80,13 @@ class StoreCopy(Protocol):
     @property
     def applied_index(self) -> int:
         """The index of the last log entry whose effects the copy contains."""
+
+    def verify(self) -> Iterator[int]:
+        """Check every row of the copy, and yield the bytes that each short step has checked.
+
+        Do this before the first ``read``, on the same thread. Raises CopyAborted or DataDamaged.
+        """
+        ...
 
     def read(self) -> bytes:
         """Return the next bytes, or no bytes at the end. One thread other than the store's may call this.
@@ -159,6 +169,23 @@ class Store(Protocol):
     @property
     def sync_latency_ms(self) -> float:
         """How long the disk took to sync a small write during the last checkpoint."""
+        ...
+
+    @property
+    def format(self) -> int:
+        """The store format of the open transaction."""
+        ...
+
+    @property
+    def failure(self) -> DataDamaged | StorageFailed | None:
+        """The error that has closed the store, if any."""
+        ...
+
+    def add_checksums_if_small(self) -> None:
+        """Convert the store to ``STORE_FORMAT`` in the open transaction, unless that would take long.
+
+        Releases before 0.6.0 can then neither open the store nor install its snapshots. Raises StoreFull.
+        """
         ...
 
     def begin_checkpoint(self, applied_index: int) -> Callable[[], None] | None:

@@ -31,7 +31,7 @@ def clock() -> VirtualClock:
     return VirtualClock()
 
 
-@pytest.fixture(params=["lmdb", "memory"])
+@pytest.fixture(params=["lmdb", "lmdb with checksums", "memory"])
 def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualClock) -> Iterator[StoreFactory]:
     """Return a function that creates an empty store."""
     stores: list[Store] = []
@@ -41,6 +41,9 @@ def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualCloc
             store: Store = MemoryStore()
         else:
             store = LmdbStore.open(RealDisk(str(tmp_path / str(len(stores)))), "store", clock)
+        if request.param == "lmdb with checksums":
+            store.add_checksums_if_small()
+            store.checkpoint(0)
         stores.append(store)
         return store
 

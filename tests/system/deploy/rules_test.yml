@@ -103,6 +103,17 @@ tests:
           - {labels: '{alertname="TqDiskFills"}', value: 1}
           - {labels: '{alertname="TqDiskLow"}', value: 1}
 
+  - name: two nodes disagree with a third one
+    interval: 15s
+    input_series:
+      - {series: 'tq_replicas_disagreeing{job="tq", instance="a"}', values: "0 1x20"}
+      - {series: 'tq_replicas_disagreeing{job="tq", instance="b"}', values: "0 1x20"}
+    promql_expr_test:
+      - eval_time: 2m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqReplicasDisagree"}', value: 1}
+
   - name: a clock is wrong
     interval: 15s
     input_series:

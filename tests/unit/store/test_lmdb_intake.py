@@ -182,8 +182,8 @@ def test_compaction_is_atomic_at_every_step(open_old):
 
 def test_unknown_format_is_rejected(tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]) -> None:
     _, store = open_old()
-    with pytest.raises(Unsupported, match=r"format 2.*format 1"):
-        filled(store, state(tmp_path / "leader", 2))
+    with pytest.raises(Unsupported, match=r"format 3.*up to 2"):
+        filled(store, state(tmp_path / "leader", 3))
     store.close()
 
 

@@ -93,8 +93,8 @@ def test_unknown_format_is_rejected(filled: Path, open_store: Callable[[], LmdbS
     with lmdb.open(str(filled.parent), max_dbs=20) as environment:
         meta = environment.open_db(b"meta", create=False)
         with environment.begin(write=True) as txn:
-            txn.put(STORE_FORMAT_KEY, (2).to_bytes(4, "big"), db=meta)
-    with pytest.raises(Unsupported, match=r"format 2.*format 1"):
+            txn.put(STORE_FORMAT_KEY, (3).to_bytes(4, "big"), db=meta)
+    with pytest.raises(Unsupported, match=r"format 3.*up to 2"):
         open_store()
 
 
@@ -120,7 +120,7 @@ def test_non_lmdb_file_is_rejected(filled: Path, open_store: Callable[[], LmdbSt
         filled.write_bytes(content)
     with pytest.raises(
         DataDamaged,
-        match=r"data\.mdb is corrupt.*from the journal.*`tq cluster rebuild`.*restore a backup",
+        match=r"data\.mdb is corrupt.*`tq cluster rebuild`.*restore a backup",
     ):
         open_store()
 
@@ -226,7 +226,7 @@ def test_corruption_closes_store(filled: Path, open_store: Callable[[], LmdbStor
     content[at : at + PAGE_BYTES] = b"\xff" * PAGE_BYTES
     filled.write_bytes(content)
     store = open_store()
-    with pytest.raises(DataDamaged, match="lmdb verify"):
+    with pytest.raises(DataDamaged, match="tq cluster rebuild"):
         state_digest(store.txn)
     for call in (lambda: store.checkpoint(9), store.rollback, store.grow, lambda: store.copy()):
         with pytest.raises(StorageFailed, match="earlier error"):

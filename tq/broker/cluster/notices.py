@@ -20,6 +20,7 @@ class Notice(enum.IntEnum):
     JOIN_RESPONSE = JOIN_REQUEST + 1  # To a new node.
     ADDRESS = JOIN_REQUEST + 2  # See ``address_change.py``.
     REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
+    OUTCOMES = JOIN_REQUEST + 4  # See ``replica_comparison.py``.
 
 
 _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] for kind in Notice}

@@ -3,29 +3,38 @@
 The store is replaced with a copy of itself, in the same way as with a snapshot. The copy has the same state and log
 index, so the journal is not involved. A crash leaves either the old file or the new one, and the next start or
 compaction deletes an unfinished copy.
+
+The copy gains row checksums if the store has none and its log format already rules out a downgrade.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 
 import attrs
 
 from tq.broker.offline.read_tasks import lock_data_dir
-from tq.errors import ConfigError, DiskFull, StorageFailed
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
-from tq.store.store import CopyFailed
+from tq.errors import DiskFull, StorageFailed
+from tq.statemachine import format_version
+from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.store.lmdb_copy import LmdbCopy
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY, STORE_FORMAT
+from tq.store.tables import Table
+from tq.store.txn import Pair
 from tq.system import Clock
 from tq.util.quantities import format_bytes
 
 
 @attrs.frozen
 class CompactionResult:
-    """The size of the store's file before and after a compaction, in bytes."""
+    """The size of the store's file before and after a compaction, in bytes, and its store format."""
 
     old_bytes: int
     new_bytes: int
+    old_format: int
+    new_format: int
 
 
 def compact(root: str, clock: Clock, on_progress: Callable[[int, int], None]) -> CompactionResult:
@@ -52,27 +61,30 @@ def compact(root: str, clock: Clock, on_progress: Callable[[int, int], None]) ->
             replace_with_copy(store, store, lambda copied_bytes: on_progress(copied_bytes, before.used_bytes))
         except OSError as error:
             raise StorageFailed(f"cannot compact {root}: {error.strerror or error}. The store is unchanged") from error
-        return CompactionResult(before.file_bytes, store.statistics().file_bytes)
+        return CompactionResult(before.file_bytes, store.statistics().file_bytes, before.format, store.format)
 
 
 def replace_with_copy(
     target: LmdbStore, source: LmdbStore, on_progress: Callable[[int], None] = lambda _copied_bytes: None
 ) -> None:
-    """Durably replace the state of ``target`` with a compact copy of ``source``, which may be the same store.
+    """Durably replace the state of ``target`` with a verified, compact copy of ``source``, which may be the same store.
 
-    Raises ConfigError, DataDamaged, StorageFailed, Unsupported or OSError.
+    Raises DataDamaged, StorageFailed, Unsupported or OSError.
     """
-    intake, copied_bytes = target.intake(), 0
+    intake = target.intake()
+    with_checksums = source.format == STORE_FORMAT or format_version.load(source.txn) >= CHECKSUMS_FORMAT
     with ExitStack() as undo:
         undo.callback(intake.drop)
-        try:
-            with closing(source.copy()) as copy:
-                while data := copy.read():
-                    intake.write(data)
-                    copied_bytes += len(data)
-                    on_progress(copied_bytes)
-        except CopyFailed as error:
-            raise ConfigError(f"cannot copy the stopped node's store: {error}") from error
+        with closing(source.copy()) as copy:
+            intake.write_rows(_read_rows(copy, on_progress), with_checksums=with_checksums)
         intake.finish(source.checkpointed_index)
         undo.pop_all()
     target.adopt(intake)()
+
+
+def _read_rows(copy: LmdbCopy, on_progress: Callable[[int], None]) -> Iterator[tuple[Table, list[Pair]]]:
+    copied_bytes = 0
+    for table, rows in copy.read_rows():
+        yield table, rows
+        copied_bytes += sum([len(key) + len(value) for key, value in rows])
+        on_progress(copied_bytes)

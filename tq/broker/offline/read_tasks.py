@@ -19,8 +19,8 @@ from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.views import queries
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
-from tq.store.store import StoreFull
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY, StoreFull
 from tq.store.txn import ReadTxn
 from tq.system import RealClock, RealDisk
 

@@ -32,8 +32,8 @@ from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.commands import SessionClose
 from tq.store import keys
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
-from tq.store.store import Store, StoreFull
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY, Store, StoreFull
 from tq.store.tables import Table
 from tq.system import LOCK_NAME, Clock, Disk, Random, RealDisk
 

@@ -28,7 +28,8 @@ from tq.raft.offline_reader import OfflineLogReader
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.statemachine.views import queries
 from tq.store import keys
-from tq.store.lmdb_store import STORE_DIRECTORY, LmdbStore
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import STORE_DIRECTORY
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.system import Clock, RealDisk

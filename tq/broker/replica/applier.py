@@ -9,7 +9,7 @@ Invariants:
 - Entries are applied while a checkpoint is being synced. The applier waits for the disk only if the next transaction
   reaches ``CHECKPOINT_DIRTY_BYTES_MAX`` in the meantime, which limits memory use.
 - An exception from the state machine indicates a bug or corruption. It propagates and stops the node before any
-  response to that entry is sent.
+  response to that entry is sent. The partly applied entry is never checkpointed.
 - A full LMDB map is not the entry's fault. The store rolls back to its last commit and grows, and the entries since
   then are replayed. Their results are discarded, because they were already delivered.
 """
@@ -23,7 +23,9 @@ import attrs
 
 from tq import limits
 from tq.broker.core.background import BackgroundRunner
+from tq.broker.replica.entry_failure import EntryFailed, apply_entry
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.log_formats import CHECKSUMS_FORMAT
 from tq.statemachine.results import ApplyResult
 from tq.store.store import Store, StoreFull, StoreStatistics
 from tq.store.txn import ReadTxn
@@ -76,6 +78,8 @@ class Applier:
         self._background = background
         self._is_syncing = False
         self._on_applied = on_applied
+        self._failure: EntryFailed | None = None
+        self._conversion_tried_at: int | None = None  # The committed index at the last attempt to add checksums.
         # The remaining attributes are only reported as statistics.
         self._entry_count = 0
         # How often a full store had to be enlarged, which requires applying recent entries again.
@@ -86,8 +90,17 @@ class Applier:
         """The state at the applied index."""
         return self.store.txn
 
+    def check_intact(self) -> None:
+        """Raise the error that has made the state unusable, if there is one.
+
+        Other tasks still run while that error is stopping the process, and a handler may have caught it.
+        """
+        if (failure := self.store.failure or self._failure) is not None:
+            raise failure
+
     def apply(self, entries: Iterable[LogEntry]) -> None:
         """Apply the entries that are not applied yet, and checkpoint if the open transaction has grown too large."""
+        self.check_intact()
         for entry in entries:
             index = entry.index
             if index <= self.applied_index:
@@ -95,6 +108,7 @@ class Applier:
             if index != self.applied_index + 1:
                 raise AssertionError(f"gap in the log: entry {index} arrived after entry {self.applied_index}")
             applied = self._apply(entry)
+            self.check_intact()
             self.applied_index = index
             self._entry_count += 1
             self._on_applied(entry, applied)
@@ -108,6 +122,7 @@ class Applier:
 
         Return False if nothing was started, because nothing has changed or the previous sync is still running.
         """
+        self.check_intact()
         self.poll_checkpoint()
         if self._is_syncing or self.applied_index == self.store.committed_index:
             return False
@@ -168,10 +183,22 @@ class Applier:
         if not entry.data:
             return None
         try:
-            return self.machine.apply(entry.index, entry.data)
+            return self._run(entry)
         except StoreFull:
             self._grow_and_replay()
-            return self.machine.apply(entry.index, entry.data)
+            return self._run(entry)
+
+    def _run(self, entry: LogEntry) -> ApplyResult:
+        """Pass an entry to the state machine, and add row checksums as soon as the log format rules out a downgrade."""
+        try:
+            applied = apply_entry(self.machine, entry.index, entry.data)
+        except EntryFailed as failure:
+            self._failure = failure
+            raise
+        if self._conversion_tried_at != self.store.committed_index and self.machine.format >= CHECKSUMS_FORMAT:
+            self._conversion_tried_at = self.store.committed_index
+            self.store.add_checksums_if_small()
+        return applied
 
     def _grow_and_replay(self) -> None:
         """Enlarge the store after it has become full, and restore the state at the applied index.
@@ -182,7 +209,8 @@ class Applier:
         self._replay_count += 1
         self.store.rollback()
         self.store.grow()
+        self._conversion_tried_at = None
         self.machine = self._new_machine()
         for entry in self._read_log(self.store.committed_index + 1, self.applied_index + 1):
             if entry.data:
-                self.machine.apply(entry.index, entry.data)
+                self._run(entry)

@@ -40,11 +40,12 @@ class Replica:
         context: NodeContext,
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
         on_replaced: Callable[[], None],
+        is_disputed: Callable[[], bool],
     ) -> None:
         """Build the state machine on this node's store, and the components for waits, events, snapshots and backups.
 
         ``on_applied`` is called after each log entry is applied. ``on_replaced`` is called after a snapshot has
-        replaced the state.
+        replaced the state. ``is_disputed`` returns whether another voter's state differs from this one.
         """
         config, store, node, clock = context.config, context.store, context.node, context.clock
         self._context = context
@@ -62,7 +63,7 @@ class Replica:
         self.events = EventStream(applier, self.chunked_replies.run_job)
         self.events.start(applier.applied_index)
         self.waits = WaitRegistry(context.deadlines)
-        self.snapshots = SnapshotManager(context, on_replaced)
+        self.snapshots = SnapshotManager(context, on_replaced, is_disputed)
         self.backups = BackupManager(context, lambda: applier.applied_index)
 
     @property

@@ -3,10 +3,12 @@
 - A snapshot is a stream of the store's last commit (``store_streams.py``). There is at most one.
 - While it is being prepared or sent, the log is not compacted beyond its index (``hold_index``), because the follower
   needs the later entries too. That lasts for as long as the stream makes progress.
+- No snapshot is sent while another voter disagrees with this node. It could give a corrupt state a majority.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from tq import limits
@@ -51,7 +53,8 @@ class OfferedSnapshot:
 class SnapshotCreator:
     """Creates, offers and releases the leader's snapshot."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, is_disputed: Callable[[], bool] = lambda: False) -> None:
+        self._is_disputed = is_disputed
         self._node, self._store, self._clock = context.node, context.store, context.clock
         self._wake = context.wake
         self._log = context.log
@@ -94,14 +97,18 @@ class SnapshotCreator:
         self._streams.tick()
         stream, offered = self._stream, self._offered_snapshot
         if stream is None:
-            if self._node.wants_snapshot and self._clock.monotonic_ms() >= self._retry_at_ms:
+            if (
+                self._node.wants_snapshot
+                and self._clock.monotonic_ms() >= self._retry_at_ms
+                and not self._is_disputed()
+            ):
                 self._start()
         elif stream.failure is not None:
             self._release(stream)
             self._record_failure(stream.failure.message)
         # Unlike `is_leader`, `leader_term` is set from the election on. A leader may have to send a snapshot before it
         # can commit anything.
-        elif not self._node.leader_term:
+        elif not self._node.leader_term or self._is_disputed():
             self._release(stream)
         elif offered is None:
             if stream.digest is not None:

@@ -13,13 +13,15 @@ from tq.model.status import ByteProgress
 class SnapshotManager:
     """One interface for creating snapshots on the leader and installing them on a follower."""
 
-    def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
+    def __init__(
+        self, context: NodeContext, on_installed: Callable[[], None], is_disputed: Callable[[], bool] = lambda: False
+    ) -> None:
         """Create both components. ``on_installed`` is called after a snapshot has replaced the store's state."""
         self._node = context.node
         self._log = context.log
         # Why this node is rejecting the leader's snapshot, or None. It is kept so that the warning is logged only once.
         self._logged_rejection: str | None = None
-        self._creator = SnapshotCreator(context)
+        self._creator = SnapshotCreator(context, is_disputed)
         self._installer = SnapshotInstaller(context, on_installed)
 
     def tick(self) -> None:

@@ -2,7 +2,7 @@
 
 A receiver needs the size and digest before the data. A copy yields the same bytes every time it is read, so a stream
 reads it once to measure it (*preparation*), and again for each receiver. Background threads do all reading, so a slow
-disk never blocks the event loop.
+disk never blocks the event loop. The preparation first verifies every row, so that corruption never leaves this node.
 
 A stream has no time limit. It fails if it stops making progress, or if it endangers the disk: the store cannot reuse
 the pages that it frees while a copy is open, so its file grows with every checkpoint.
@@ -44,6 +44,7 @@ class _Cursor:
         self.receiver: object = None
         self.last_used_ms = 0
         self.read_bytes = 0  # The total over all passes, which shows progress.
+        self.verified_bytes = 0
         self._background = background
         self._is_running = False
         self._is_stopping = False
@@ -63,7 +64,12 @@ class _Cursor:
         self._background.start(job)
 
     def read_all(self, consume: Callable[[bytes], None]) -> None:
-        """Pass the whole copy to ``consume``, and rewind it. This is a background job."""
+        """Verify the copy's rows, pass the whole copy to ``consume``, and rewind it. This is a background job."""
+        for size in self.copy.verify():
+            if self._is_stopping:
+                return
+            self.verified_bytes += size
+            self.read_bytes += size
         while not self._is_stopping and (data := self.copy.read()):
             consume(data)
             self.read_bytes += len(data)
@@ -160,7 +166,9 @@ class StoreStream:
         """The progress of the preparation, or None once it has finished. The total is an estimate."""
         if self.digest is not None:
             return None
-        return estimate_progress(self.size, self._expected_bytes, self.age_ms)
+        # The preparation has two passes. The first counts only keys and values, so it stays below the copy's size.
+        done_bytes = max(self.size, (self._cursors[0].verified_bytes + self.size) // 2)
+        return estimate_progress(done_bytes, self._expected_bytes, self.age_ms)
 
     def read(self, receiver: object, offset: int, count: int) -> bytes | None:
         """Return up to ``count`` bytes from ``offset``, no bytes at the end, or None if the caller must retry later.

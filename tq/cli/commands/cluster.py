@@ -33,6 +33,7 @@ from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 from tq.cli.wait_ready import normalize_status
 from tq.errors import TqError
+from tq.model.enums import UNCHECKED_STORE_FORMAT, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 
 if TYPE_CHECKING:
@@ -41,12 +42,12 @@ if TYPE_CHECKING:
 
 PIPE_COLUMNS = (
     "id", "role", "reachable", "term", "leader", "last", "commit", "applied", "checkpointed", "lag", "disk_free", "sync_p99",
-    "clock_offset", "uptime", "version", "address", "revision", "standing", "copy", "last_term",
+    "clock_offset", "uptime", "version", "address", "revision", "standing", "copy", "last_term", "log_format", "store_format",
 )  # fmt: skip
 TERMINAL_COLUMNS = ("id", "role", "standing", "address", "lag", "copy", "disk_free", "uptime", "version")
 WIDE_COLUMNS = (
     *TERMINAL_COLUMNS, "revision", "sync_p99", "clock_offset", "applied", "commit", "last", "last_term", "checkpointed", "term",
-    "leader",
+    "leader", "log_format", "store_format",
 )  # fmt: skip
 MEMBERSHIP_LABELS = {"votes": "voter", "joins": "joining", "spare": "standby", "leaves": "leaving", "waits": "waiting"}
 """Terminal labels for the values of a node's ``standing`` field."""
@@ -212,6 +213,8 @@ def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], w
     if env.is_terminal():
         rows = [{**row, "standing": MEMBERSHIP_LABELS.get(row["standing"], row["standing"])} for row in rows]
     render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, wide=wide)
+    if formats := _describe_formats(nodes):
+        print_message(formats)
     node_ids = {node["id"] for node in nodes}
     for problem in problems:
         if problem.about in node_ids:  # The problem concerns one node.
@@ -220,6 +223,19 @@ def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], w
             # Other problems are printed without their fix, unless the fix is to add a node.
             fix = format_fix(problem) if problem.code in ADD_NODE_CODES else ""
             print_message(f"{problem}{fix}")
+
+
+def _describe_formats(nodes: list[NodeStatus]) -> str:
+    """Describe the log and store formats. Returns an empty string if all nodes are too old to report them."""
+    reporting = [node for node in nodes if node.get("log_format")]
+    if not reporting:
+        return ""
+    text = f"Log format {max(node['log_format'] for node in reporting)}."
+    for store_format in sorted({node["store_format"] for node in reporting}):
+        ids = [node["id"] for node in reporting if node["store_format"] == store_format]
+        checksums = "without" if store_format == UNCHECKED_STORE_FORMAT else "with"
+        text += f" Store format {store_format} ({checksums} row checksums) on {join_names(ids)}."
+    return text
 
 
 def format_fix(problem: Problem) -> str:

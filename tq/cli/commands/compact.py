@@ -14,6 +14,7 @@ from tq.cli.console import print_message
 from tq.cli.options import completion
 from tq.cli.output.progress import ProgressPrinter
 from tq.cli.provisioning.file_owner import as_owner
+from tq.model.enums import UNCHECKED_STORE_FORMAT
 from tq.util.quantities import format_bytes
 
 
@@ -40,6 +41,9 @@ def compact(
     with tq cluster roll. The command needs as much free space as the data that remains in the store. If it fails or is
     killed, the node keeps all of its data and can start as usual.
 
+    The command verifies every row. Once the cluster can no longer be downgraded to 0.5.0, it also adds row checksums to
+    a store that has none.
+
     Example: tq compact --config n1.toml
     """
     portability.require_unix("`tq compact`")
@@ -53,3 +57,7 @@ def compact(
     print_message(
         f"compacted the store in {data_dir} from {format_bytes(result.old_bytes)} to {format_bytes(result.new_bytes)}"
     )
+    if result.new_format == UNCHECKED_STORE_FORMAT:
+        print_message("The store has no row checksums yet. To add them, compact it again after the downgrade window")
+    elif result.old_format == UNCHECKED_STORE_FORMAT:
+        print_message("Every row of the store now has a checksum")

@@ -1,0 +1,282 @@
+"""The LMDB store's write transaction, which adds and verifies the row checksums of ``lmdb_rows.py``.
+
+A corrupt key hides its row, and can misdirect the search for another row. In both cases, the binary search ends next to
+the corrupt row. An operation that finds no row, or the end of a range, therefore verifies the rows on both sides.
+
+Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
+methods. Scans can share it, because they finish before any other call moves it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from operator import itemgetter
+from typing import Any, Final, NoReturn
+
+import lmdb
+from crc32c import crc32c
+
+from tq import limits
+from tq.store import lmdb_rows
+from tq.store.lmdb_rows import VALID_CRC, WITHOUT_CHECKSUM, Database, build_order_error, pack_checksum, strip_checksum
+from tq.store.store import BadKey
+from tq.store.tables import Table
+from tq.store.txn import Pair
+
+ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
+LARGE_ROW_BYTES: Final = 4 * limits.KIB
+LARGE_NEIGHBOURS_MAX: Final = 1_024
+_value_of: Final = itemgetter(1)
+
+
+class LmdbTxn:
+    """The store's write transaction. It caches the bound methods of each table's cursor, indexed by table number."""
+
+    def __init__(self, fail_store: Callable[[lmdb.Error], NoReturn]) -> None:
+        self._fail_store = fail_store
+        self.has_checksums = False
+        # The large rows whose keys were verified, so that frequent searches next to one do not read it every time.
+        self._large_neighbours: set[tuple[Table, bytes]] = set()
+        # An estimate of how much the next commit must write.
+        self.dirty_bytes = 0
+
+    def rebind(self, txn: Any, databases: list[Database]) -> None:
+        """Attach this long-lived object to a new LMDB transaction, and open one cursor for each table.
+
+        The cursors' ``get`` and ``put`` methods are cached to save an attribute lookup on every access.
+        """
+        cursors = [txn.cursor(database) for database in databases]
+        self._inner = txn
+        self._databases = databases
+        self._cursors = cursors
+        self._gets = [cursor.get for cursor in cursors]
+        self._puts = [cursor.put for cursor in cursors]
+        self.has_checksums = lmdb_rows.has_checksums(txn, databases[Table.META])
+        # The new transaction has nothing to commit yet.
+        self.dirty_bytes = 0
+
+    def add_checksums(self) -> None:
+        """Rewrite every row in format 2, as part of this transaction."""
+        try:
+            tables = [list(lmdb_rows.read_table(self._inner, self._databases, table)) for table in Table]
+        except lmdb.Error as error:
+            self._fail_store(error)
+        self.has_checksums = True
+        for table in Table:
+            self.put_many(table, tables[table])
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        try:
+            value: bytes | None = self._gets[table](key)
+            if not self.has_checksums:
+                return value
+            if value is None:
+                self._verify_gap(table, key)
+                return None
+            return strip_checksum(table, key, value)
+        except lmdb.Error as error:
+            self._fail(error, table, key)
+
+    def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        keys = list(keys)
+        try:
+            rows = self._cursors[table].getmulti(keys)
+            if not self.has_checksums:
+                return dict(rows)
+            values = dict(_strip_checksums(table, rows))
+            if len(rows) < len(keys):
+                self._verify_absent(table, [key for key in keys if key not in values] if values else keys)
+            return values
+        except lmdb.Error as error:
+            self._fail(error, table, b"")
+
+    def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
+        """Return the first (key, value) with ``start <= key < stop``, or None."""
+        cursor = self._cursors[table]
+        try:
+            if self._seek(table, start):
+                key: bytes = cursor.key()
+                if key < stop:
+                    return key, strip_checksum(table, key, cursor.value()) if self.has_checksums else cursor.value()
+                self._verify_neighbour(table)
+            return None
+        except lmdb.Error as error:
+            self._fail(error, table, start)
+
+    def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop=None`` means no upper
+        limit.
+
+        A key below ``start`` can only come from a corrupt file. It fails the store, so that a caller's loop cannot run
+        forever.
+        """
+        cursor = self._cursors[table]
+        rows: list[Pair] = []
+        try:
+            if limit <= 0 or not self._seek(table, start):
+                return rows
+            for pair in cursor.iternext():
+                if stop is not None and pair[0] >= stop:
+                    self._verify_neighbour(table)
+                    break
+                rows.append(pair)
+                if len(rows) == limit:
+                    break
+            if rows and rows[-1][0] < start:
+                raise build_order_error(table)
+            return _strip_checksums(table, rows) if self.has_checksums else rows
+        except lmdb.Error as error:
+            self._fail(error, table, start)
+
+    def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop=None`` means no upper
+        limit.
+
+        A key at or above ``stop`` can only come from a corrupt file, and fails the store.
+        """
+        cursor = self._cursors[table]
+        rows: list[Pair] = []
+        try:
+            if limit <= 0:
+                return rows
+            # Position the cursor on the last key below stop.
+            at_or_above = stop is not None and self._seek(table, stop)
+            if at_or_above:
+                self._verify_neighbour(table)
+            if not (cursor.prev() if at_or_above else cursor.last()):
+                return rows
+            for pair in cursor.iterprev():
+                if pair[0] < start:
+                    self._verify_neighbour(table)
+                    break
+                rows.append(pair)
+                if len(rows) == limit:
+                    break
+            if rows and stop is not None and rows[-1][0] >= stop:
+                raise build_order_error(table)
+            return _strip_checksums(table, rows) if self.has_checksums else rows
+        except lmdb.Error as error:
+            self._fail(error, table, start)
+
+    def count(self, table: Table) -> int:
+        """Return the number of rows in a table. The key ``?`` is only a placeholder for error reporting."""
+        try:
+            entries: int = self._inner.stat(self._databases[table])["entries"]
+            return entries
+        except lmdb.Error as error:
+            self._fail(error, table, b"?")
+
+    def _fail(self, error: lmdb.Error, table: Table, key: bytes) -> NoReturn:
+        """Raise BadKey if LMDB rejected the key's length. The store translates and raises any other error."""
+        if isinstance(error, lmdb.BadValsizeError):
+            raise BadKey(table, key) from error
+        self._fail_store(error)
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """Write a row, and add its size to the estimate of how much the next commit must write."""
+        if self.has_checksums:
+            value += pack_checksum(crc32c(key + value, table))
+        try:
+            self._puts[table](key, value)
+        except lmdb.Error as error:
+            self._fail(error, table, key)
+        self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
+
+    def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
+        """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
+        pairs = lmdb_rows.add_checksums(table, pairs) if self.has_checksums else list(pairs)
+        try:
+            self._cursors[table].putmulti(pairs)
+        except lmdb.Error as error:
+            self._fail(error, table, b"")
+        self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
+
+    def delete(self, table: Table, key: bytes) -> bool:
+        """Delete a row, and return whether it existed."""
+        cursor = self._cursors[table]
+        try:
+            if not cursor.set_key(key):
+                if self.has_checksums:
+                    self._verify_gap(table, key)
+                return False
+            cursor.delete()
+        except lmdb.Error as error:
+            self._fail(error, table, key)
+        self.dirty_bytes += ROW_OVERHEAD_BYTES
+        return True
+
+    def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
+        """Delete the rows with these keys, and return how many existed."""
+        cursor = self._cursors[table]
+        current_key, set_key, delete = cursor.key, cursor.set_key, cursor.delete
+        deleted = 0
+        absent = []
+        key = b""
+        try:
+            for key in keys:
+                # A deletion moves the cursor to the next row, so consecutive keys need only one search.
+                # A cursor without a position reports the empty key, which therefore never counts as a match.
+                if (current_key() == key and key != b"") or set_key(key):
+                    delete()
+                    deleted += 1
+                else:
+                    absent.append(key)
+            if absent and self.has_checksums:
+                self._verify_absent(table, absent)
+        except lmdb.Error as error:
+            self._fail(error, table, key)
+        self.dirty_bytes += deleted * ROW_OVERHEAD_BYTES
+        return deleted
+
+    def _seek(self, table: Table, start: bytes) -> bool:
+        """Move the cursor to the first row at or after ``start``, and return whether there is one.
+
+        The row before it is verified. The caller must verify the row at the cursor.
+        """
+        cursor = self._cursors[table]
+        is_found: bool = cursor.set_range(start)
+        if not self.has_checksums:
+            return is_found
+        has_previous = cursor.prev() if is_found else cursor.last()
+        if has_previous and self._verify_neighbour(table) >= start:
+            raise build_order_error(table)
+        if is_found and not ((cursor.next() if has_previous else cursor.first()) and cursor.key() >= start):
+            raise build_order_error(table)
+        return is_found
+
+    def _verify_neighbour(self, table: Table) -> bytes:
+        """Verify and return the key at the cursor."""
+        cursor = self._cursors[table]
+        key: bytes = cursor.key()
+        if self.has_checksums and (table, key) not in self._large_neighbours:
+            value = strip_checksum(table, key, cursor.value())
+            if len(value) >= LARGE_ROW_BYTES:
+                if len(self._large_neighbours) >= LARGE_NEIGHBOURS_MAX:
+                    self._large_neighbours.clear()
+                self._large_neighbours.add((table, key))
+        return key
+
+    def _verify_gap(self, table: Table, key: bytes) -> bytes | None:
+        """Verify the rows around a key that was not found. Return the next key, or None at the end of the table."""
+        cursor = self._cursors[table]
+        following = self._verify_neighbour(table) if cursor.set_range(key) else None
+        has_previous = cursor.last() if following is None else cursor.prev()
+        if (has_previous and self._verify_neighbour(table) >= key) or (following is not None and following <= key):
+            raise build_order_error(table)
+        return following
+
+    def _verify_absent(self, table: Table, keys: list[bytes]) -> None:
+        """Verify the gaps of keys that were not found. New task IDs ascend, so they usually share one gap."""
+        keys.sort()
+        position = 0
+        while position < len(keys) and (following := self._verify_gap(table, keys[position])) is not None:
+            position = bisect_left(keys, following, position)
+
+
+def _strip_checksums(table: Table, rows: list[Pair]) -> list[Pair]:
+    """Apply ``strip_checksum`` to many rows, without a call for each valid one."""
+    return [
+        (key, value[WITHOUT_CHECKSUM] if crc32c(key + value, table) == VALID_CRC else strip_checksum(table, key, value))
+        for key, value in rows
+    ]
