@@ -286,7 +286,7 @@ MAY_CATCH_EVERYTHING = [
     "tq/contrib/celery_transport/channel.py",
     "tq/contrib/outbox/relay.py",
 ]
-"""Modules that call users' code or probe a library, either of which may raise any exception."""
+"""Modules that call users' code, probe a library or report a bug, and must therefore handle any exception."""
 
 MAY_USE_PRIVATE_NAMES = [
     "tq/raft/pysyncobj_adapter.py",  # PySyncObj's internals, which the adapter checks at import

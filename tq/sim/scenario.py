@@ -269,6 +269,8 @@ class Scenario:
                 *find_orphaned_history(host.broker.txn),
             ]
             assert not violations, violations
+            if disagreements := host.broker.remote_nodes.comparison.disagreements:
+                raise InvariantViolation(f"{host.name} disagrees with other nodes about log entries: {disagreements}")
             # This raises if another node has reported a different hash of its state at the same log index.
             self.cluster.effects.compare(host.process_name, host.broker.applied_index, state_digest(host.broker.txn))
 

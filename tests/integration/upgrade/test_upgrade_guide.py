@@ -119,7 +119,7 @@ def read_format(node: Broker) -> int:
     with lmdb.open(str(node.data / "store"), readonly=True, create=False, max_dbs=1, lib_version=0) as environment:
         meta = environment.open_db(lmdb_file.table_name(Table.META), create=False)
         with environment.begin(meta) as txn:
-            return keys.unpack_u64(txn.get(keys.FORMAT))
+            return keys.unpack_u64(txn.get(keys.FORMAT, b"")[:8])  # A checksum may follow.
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.commit)

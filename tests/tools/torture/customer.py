@@ -13,7 +13,7 @@ from tq import Client, Retry
 from tq.errors import TqError
 
 LIVE_MAX = 100
-"""No order is placed while this many orders and child tasks are unfinished, so that the drain is short."""
+"""No order is placed while this many orders are unfinished, so that the drain is short."""
 ANSWERS_MAX = 5
 RECENT = 20
 

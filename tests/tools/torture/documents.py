@@ -47,7 +47,7 @@ def store(document: str) -> int:
     return occupy("store", document)
 
 
-@app.batch_task(size=8, wait=0.3, queue=work.ORDERS, retry=RETRY, limits=[calls])
+@app.batch_task(size=8, wait=0.3, queue=work.PARTS, retry=RETRY, limits=[calls])
 def embed(documents: list[str]) -> list[str | Exception]:
     if any(document.endswith(POISON) for document in documents):
         raise Fatal("the service rejected the whole batch")
@@ -66,7 +66,7 @@ def index(tenant: str, document: str) -> tuple[int, str | None, int]:
     return parse_fence, vector, store(document)
 
 
-@app.on_finished(index, queue=work.ORDERS, retry=RETRY)
+@app.on_finished(index, queue=work.PARTS, retry=RETRY)
 def record_end(task: Finished[tuple[int, str | None, int]], document: str) -> None:
     LEDGER.write("finished", document=document, state=task.state)
 

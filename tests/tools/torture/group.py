@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Sequence
 
+from tests.integration.upgrade import released
 from tests.support.fault_injection.machine import Machine, Machines, skip_reason
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.hosts import Hosts
@@ -20,10 +22,13 @@ from tq.system import RealClock, RealDisk
 SETTINGS = {
     "leases": {"lease_ms": 2_000, "heartbeat_ms": 500, "session_ms": 2_000, "crashes_max": 20},
     "limits": {"disk_free_min_bytes": 0},
+    # A round checks its tasks before this time has passed, and retention purges them during later rounds.
+    "retention": {"finished_keep_ms": 600_000, "dead_keep_ms": 600_000, "tombstone_keep_ms": 600_000},
     "log": {"level": "info", "format": "text"},
 }
 LOG_KEEP_BYTES = 1 << 20  # a few seconds of log, so that a longer outage requires a snapshot
 INSTALLED = "snapshot installed"
+DISAGREED = "replicas disagree"
 STORE = "store"
 READY_SECONDS_MAX = 60.0
 HEALED_SECONDS_MAX = 20.0
@@ -39,6 +44,8 @@ class Group:
     Attributes:
         brokers: The current members.
         pool: The source of new nodes, or None if the members cannot change.
+        outdated: The members that still run an older release.
+        expected_disagreements: How many disagreements the nodes logged while a store was corrupt.
     """
 
     def __init__(
@@ -46,11 +53,17 @@ class Group:
     ) -> None:
         self._folder = sandbox.folder
         self.pool: NodePool | None = None
+        self.outdated: list[Broker] = []
+        self.expected_disagreements = 0
         self.links: Links | None = None
         self.hosts: Hosts | None = None
         settings: Settings = SETTINGS
         if nodes > 1:
-            settings = {**SETTINGS, "cluster": {"profile": profile}, "storage": {"log_keep_bytes": LOG_KEEP_BYTES}}
+            settings = {
+                **SETTINGS,
+                "cluster": {"profile": profile, "downgrade_window_ms": 0},
+                "storage": {"log_keep_bytes": LOG_KEEP_BYTES},
+            }
         if on_hosts:
             self.links = self.hosts = Hosts(sandbox)
             self.brokers = self.hosts.brokers(nodes, settings)
@@ -84,6 +97,20 @@ class Group:
     def __exit__(self, *_error: object) -> None:
         if self.links is not None:
             self.links.close()
+
+    def use_release(self, commit: str) -> None:
+        """Make all nodes run an older release, until ``upgrade_one`` replaces it. Call this before ``start``."""
+        source = released.install(self._folder / "release", commit)
+        self.outdated = list(self.brokers)
+        for broker in self.outdated:
+            broker.environ["PYTHONPATH"] = str(source)
+
+    def upgrade_one(self) -> None:
+        broker = self.outdated.pop()
+        broker.stop(STOP_SECONDS_MAX)
+        broker.environ["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
+        broker.start()
+        self.healed()
 
     def start(self) -> None:
         for broker in self.brokers:
@@ -137,10 +164,10 @@ class Group:
                 time.sleep(0.1)
                 nodes = client.cluster_status()["nodes"]
 
-    def snapshots(self) -> int:
-        """Return the number of snapshot installations in the logs of the current and former members."""
+    def count_logged(self, event: str) -> int:
+        """Return how often an event appears in the logs of the current and former members."""
         logs = {broker.log for broker in self.brokers} | set(self._folder.glob("n[0-9].log"))
-        return sum(log.read_text("utf-8", "replace").count(INSTALLED) for log in logs)
+        return sum(log.read_text("utf-8", "replace").count(event) for log in logs)
 
     def stop(self) -> None:
         """Stop all nodes gracefully and concurrently. Raises ``TortureFailed`` if one exits with an error."""

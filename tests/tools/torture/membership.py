@@ -11,18 +11,22 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
+from tests.support import corruption
 from tests.tools.torture.chaos import LEADER, SECONDS, Fault
 from tests.tools.torture.failed import TortureFailed
-from tests.tools.torture.group import STOP_SECONDS_MAX, Group
-from tq import Client, limits
-from tq.bench.processes import TQ_COMMAND, Broker, Process, Sandbox, pause_while_alive
+from tests.tools.torture.group import DISAGREED, STOP_SECONDS_MAX, Group
+from tq import Client, TqError, limits
+from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, pause_while_alive
+from tq.store.store import STORE_FORMAT
 
 COMMAND_SECONDS_MAX = 300.0
 """The limit for a command and its repetitions. Late in a long run, a new node copies a large state under full load."""
 FAULT_PROBABILITY = 0.75
 FAULT_ACTIONS = ("kill", "kill", "pause", "cut")
 FAULT_DELAY_SECONDS = {"add": (0.0, 0.1, 0.5, 2.0), "remove": (0.0, 0.02, 0.1), "wait-ready": (0.5, 1.0, 2.0)}
+CORRUPT_SECONDS = 10.0  # How long a corrupt node serves the workload before a backup reads all its rows.
 PLAN_HEADER = "failures tolerated"  # `add` and `remove` print this just before they request the change.
 
 
@@ -51,7 +55,10 @@ class Operator:
 
     def run(self) -> None:
         """Perform one procedure. Consecutive seeds take turns. Raises ``TortureFailed`` or ``ProcessFailed``."""
-        procedures = [self._replace, self._rebuild]
+        if self._group.outdated:  # The other procedures would end the upgrade early, or need row checksums.
+            self._lose_disk()
+            return
+        procedures = [self._replace, self._corrupt, self._lose_disk, self._corrupt]
         if len(self._group.brokers) + 2 <= limits.RAFT_VOTERS_MAX:
             procedures.append(self._grow_and_shrink)
         procedures[self._seed % len(procedures)]()
@@ -76,16 +83,72 @@ class Operator:
         self._remove([first, second])
         self._changes.update([f"remove {role}", "remove follower"])
 
-    def _rebuild(self) -> None:
+    def _lose_disk(self) -> None:
         """Kill a node, delete its data directory, and let it rejoin."""
         node, role = self._choose(self._group.brokers)
         self._log(f"  {node.name} ({role}) loses its disk")
         node.kill()
         shutil.rmtree(node.data)
-        self._command("rebuild", "--config", str(self._sandbox.folder / f"{node.name}.toml"), "--yes")
+        self._rebuild(node)
+        self._changes[f"rebuild {role}"] += 1
+
+    def _corrupt(self) -> None:
+        """Corrupt a node's store, try to make it the leader, check its explanation if it stops, and rebuild it."""
+        node, _role = self._choose(self._group.brokers)
+        with Client(node.address) as client:
+            has_checksums = client.stats()["store"]["format"] == STORE_FORMAT
+        node.stop(STOP_SECONDS_MAX)
+        if not has_checksums and (compact := self._run("compact", *self._config_option(node))).exit_code:
+            raise TortureFailed(f"`tq compact` failed\n{compact.tail()}")
+        kind = self._rng.choices(corruption.KINDS, (6, 3, 1))[0]
+        # Most of the store holds finished tasks, so the workload would rarely meet a single fault.
+        count = 1 if kind == corruption.TRUNCATE else self._rng.choice((10, 100, 1_000))
+        for _ in range(count):
+            corruption.corrupt_randomly(node.data, kind, self._rng)
+        disagreements = self._group.count_logged(DISAGREED)
+        self._expose(node)
+        outcome = "kept running" if node.alive else "stopped"
+        self._log(f"  {node.name} {outcome} after {count} faults ({kind}): {node.last_line()}")
+        if not node.alive and not corruption.names_remedy(node.tail(3)):
+            doctor = self._run("doctor", "--deep", *self._config_option(node), "--brokers", self._group.addresses)
+            if not corruption.names_remedy(doctor.tail()):
+                raise TortureFailed(f"{node.name} stopped without an explanation\n{node.tail()}\n{doctor.tail()}")
+        node.kill()
+        self._rebuild(node)
+        shutil.rmtree(node.data / "lost-1")
+        self._group.expected_disagreements += self._group.count_logged(DISAGREED) - disagreements
+        self._changes[f"rebuild corrupt node that {outcome}"] += 1
+
+    def _expose(self, node: Broker) -> None:
+        """Start a corrupt node, and give it the chance to pass its damage to clients and to a backup."""
+        node.start()
+        deadline = time.monotonic() + COMMAND_SECONDS_MAX
+        while node.alive and not node.is_ready() and time.monotonic() < deadline:
+            pause_while_alive(node)
+        with Client(self._group.addresses, timeout=CORRUPT_SECONDS) as client, suppress(TqError):
+            if node.alive:
+                client.transfer_leadership(node.name)
+        try:
+            node.wait(CORRUPT_SECONDS)
+        except ProcessFailed:
+            self._run("backup", str(self._sandbox.folder / "backup"), "--brokers", node.address)
+
+    def _rebuild(self, node: Broker) -> None:
+        self._command("rebuild", *self._config_option(node), "--yes")
         node.start()
         self._wait_ready(node.name)
-        self._changes[f"rebuild {role}"] += 1
+
+    def _config_option(self, node: Broker) -> tuple[str, str]:
+        return "--config", str(self._sandbox.folder / f"{node.name}.toml")
+
+    def _run(self, name: str, *arguments: str) -> Process:
+        """Run a ``tq`` command once, and return its finished process."""
+        command = self._sandbox.process(
+            f"command-{len(self._sandbox.processes)}-{name}", [*TQ_COMMAND, name, *arguments]
+        )
+        command.start()
+        command.wait(COMMAND_SECONDS_MAX)
+        return command
 
     def _add(self, count: int) -> None:
         pool, members = self._group.pool, list(self._group.by_name)

@@ -13,7 +13,7 @@ from typing import Any, Final
 import anyio
 
 from tests.tools.torture.ledger import LOST, SOLD_OUT, Ledger
-from tests.tools.torture.work import ANSWERS, ORDERS
+from tests.tools.torture.work import ANSWERS, ORDERS, PARTS
 from tq import App, Fatal, Retry, WaitTimeout, current, group, sleep, step
 from tq.worker.attempts import side_channel
 
@@ -44,24 +44,24 @@ def ran(name: str, order: str, **more: str) -> str:
     return ctx.step_id
 
 
-@app.task(queue=ORDERS, retry=RETRY)
+@app.task(queue=PARTS, retry=RETRY)
 def refund(order: str) -> None:
     LEDGER.write("undone", step="charge", order=order, key=current().step_id, receipt=charge.result())
 
 
-@app.task(queue=ORDERS, retry=RETRY)
+@app.task(queue=PARTS, retry=RETRY)
 def unbook(order: str, plan: str) -> None:
     LEDGER.write("undone", step="book", order=order, key=current().step_id)
 
 
-@app.task(queue=ORDERS, retry=RETRY)
+@app.task(queue=PARTS, retry=RETRY)
 def book(order: str, plan: str) -> None:
     ran("book", order)
     if plan == SOLD_OUT:
         raise Fatal(plan)
 
 
-@app.task(queue=ORDERS, retry=RETRY)
+@app.task(queue=PARTS, retry=RETRY)
 async def pack(part: int) -> int:
     return part
 

@@ -1,11 +1,11 @@
 """The torture run: rounds of full load and injected faults, each followed by a drain and a history check.
 
     round: Clients submit tasks, and both ``tq worker`` and misbehaving workers run them. Meanwhile, brokers and
-           workers are killed, paused and partitioned (see chaos.py). Then the cluster's members change, while the
-           clients and workers continue (see membership.py).
+           workers are killed, paused and partitioned (see chaos.py). Then the cluster's members change or a store
+           is corrupted, while the clients and workers continue (see membership.py).
     drain: Clients and faults stop, and the other processes run until every task has finished.
     check: The final states and merged histories go to tq/sim/checkers/history.py. No call may exceed its timeout.
-    end:   All current members stop, and their states must be identical.
+    end:   All current members stop, and their states must be identical. Intact nodes must never have disagreed.
 
 Rounds limit the checker's memory use in long runs, and report a violation early.
 """
@@ -30,11 +30,11 @@ from tests.tools.torture.chaos import Fault
 from tests.tools.torture.ends import read_ends, read_orders
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.fault_injector import FaultInjector
-from tests.tools.torture.group import Group
+from tests.tools.torture.group import DISAGREED, INSTALLED, Group
 from tests.tools.torture.ledger import Ledger
 from tests.tools.torture.membership import Operator
 from tests.tools.torture.recorder import Recorder
-from tests.tools.torture.work import ORDERS, QUEUES, STOP
+from tests.tools.torture.work import ORDERS, PARTS, QUEUES, STOP
 from tq import Client
 from tq.bench.processes import Process, Sandbox
 from tq.errors import InvalidState, TqError
@@ -50,6 +50,8 @@ DRAIN_SECONDS_MAX = float(os.environ.get("TQ_TORTURE_DRAIN_SECONDS", "120"))
 """How long the drain may last without progress."""
 UNREACHABLE_SECONDS_MAX = 20.0
 FAULT_SECONDS = 1.5
+ROUNDS_PER_UPGRADE = 3
+PARTS_KEEP_SECONDS = 0.5
 
 
 @attrs.define
@@ -73,6 +75,7 @@ class Report:
     call_seconds_max: float = 0.0
     call_seconds_max_all: float = 0.0  # only of processes that have all addresses
     healed_seconds_max: float = 0.0
+    retained: int = 0  # the tasks of all kinds that retention has not purged
     snapshots: int = 0
     state: str = ""
     breaches: list[Violation] = attrs.field(factory=list)
@@ -103,7 +106,7 @@ class Report:
         yield f"{self.changes.total()} membership changes: {_format_counts(self.changes)}"
         if self.changes:
             yield f"faults during membership changes: {self.faults_during_changes}"
-        yield f"ends: {_format_counts(self.states)}"
+        yield f"ends: {_format_counts(self.states)} · {self.retained} tasks still retained"
         yield f"orders: {_format_counts(self.orders)}"
         yield f"documents: {_format_counts(self.documents)}"
         yield f"answers: {_format_counts(self.answers)}"
@@ -134,15 +137,19 @@ def torture(
     *,
     on_hosts: bool = False,
     changes_members: bool = False,
+    upgrade_from: str | None = None,
     has_done_enough: Callable[[Report], bool] = lambda report: report.rounds > 0,
 ) -> Report:
     """Run rounds for about ``seconds``, and return a report with any violations.
 
     The run continues past that time until ``has_done_enough`` accepts the report. A violation ends it early.
+    With ``upgrade_from``, the nodes start with that commit's code, and are upgraded one at a time under load.
     Raises ``TortureFailed`` or ``ProcessFailed``.
     """
     report = Report()
     with Group(sandbox, nodes, profile, on_hosts=on_hosts, changes_members=changes_members) as group:
+        if upgrade_from is not None:
+            group.use_release(upgrade_from)
         group.start()
         deadline = time.monotonic() + seconds
         while not report.breaches and (not has_done_enough(report) or time.monotonic() < deadline - 5):
@@ -159,7 +166,9 @@ def torture(
             report.fence_floor = max(report.fence_floor, highest_fence(history))
             log(f"round {report.rounds}: {len(history.finals)} tasks, {len(report.breaches)} breaches")
         index, digests = group.stop_and_compare(log)
-        report.snapshots = group.snapshots()
+        report.snapshots = group.count_logged(INSTALLED)
+        if false_alarms := group.count_logged(DISAGREED) - group.expected_disagreements:
+            report.breaches.append(Violation("state", "the logs", f"intact nodes disagreed {false_alarms} times"))
         if len(digests) > 1:
             hex_digests = ", ".join(digest.hex()[:16] for digest in digests)
             report.breaches.append(Violation("state", f"index {index}", f"the nodes have {hex_digests}"))
@@ -191,7 +200,11 @@ class _Round:
         workers = {process.name: process for process in self._workers()}
         clients = {process.name: process for process in self._clients()}
         with Client(self._group.addresses, unreachable_timeout=UNREACHABLE_SECONDS_MAX) as client:
+            client.set_queue(PARTS, finished_keep=PARTS_KEEP_SECONDS, dead_keep=PARTS_KEEP_SECONDS)
             self._begin(client, workers, clients)
+            if self._group.outdated and self._report.rounds % ROUNDS_PER_UPGRADE == 0:
+                self._group.upgrade_one()
+                self._report.changes["upgrade"] += 1
             self._inject_faults(workers, clients)
             self._report.healed_seconds_max = max(self._report.healed_seconds_max, self._group.healed())
             if self._group.pool is not None:
@@ -209,6 +222,7 @@ class _Round:
             ids = sorted({submit.id for submit in self._history().submits})
             read_ends(client, Recorder(self._folder, f"{self._name}-ends"), ids)
             self._check_orders(client)
+            self._report.retained = sum(client.stats()["tasks"].values())
             return self._history()
 
     def _check_orders(self, client: Client) -> None:
@@ -245,7 +259,7 @@ class _Round:
         for number in range(2):
             started.append(self._worker("handlers", f"{self._name}-worker-{number}", number, QUEUES, 8))
             # Orders get separate workers, because each child process imports everything that its worker serves.
-            started.append(self._worker("documents", f"{self._name}-seller-{number}", number, [ORDERS], 4))
+            started.append(self._worker("documents", f"{self._name}-seller-{number}", number, [ORDERS, PARTS], 4))
             started.append(self._python("worker", f"{self._name}-rough-{number}", number))
         return started
 
@@ -387,6 +401,7 @@ def main(
     *,
     on_hosts: bool = False,
     changes_members: bool = False,
+    upgrade_from: str | None = None,
 ) -> int:
     """Run and print a summary. On a violation or a failure, keep the logs and return 1 or raise."""
     chosen = random.SystemRandom().randrange(1 << 32) if seed is None else seed
@@ -396,7 +411,15 @@ def main(
         log = partial(print, flush=True)
         try:
             report = torture(
-                sandbox, seconds, chosen, log, nodes, profile, on_hosts=on_hosts, changes_members=changes_members
+                sandbox,
+                seconds,
+                chosen,
+                log,
+                nodes,
+                profile,
+                on_hosts=on_hosts,
+                changes_members=changes_members,
+                upgrade_from=upgrade_from,
             )
         except BaseException:
             print(f"failed; seed {chosen}; logs and histories are in {sandbox.keep()}", flush=True)

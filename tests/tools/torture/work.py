@@ -15,6 +15,8 @@ STOP = "stop"
 """The file in the history directory that makes the clients exit."""
 QUEUES = ("left", "right")
 ORDERS, ANSWERS = "orders", "answers"  # queues of orders.py
+PARTS = "parts"
+"""The queue of child tasks, compensations and hooks. Retention purges them as soon as no other task needs them."""
 PRIORITIES = (50, 150, 220)
 PLANS = ("ok", "fail-once", "fail", "fatal", "slow", "release-once", "snooze-once", "stale", "crash-once")
 WEIGHTS = (79, 5, 1, 1, 4, 3, 2, 3, 2)
