@@ -1,7 +1,7 @@
 """The local checks of ``tq doctor``: a node's disk, Raft log, open file limit and certificates.
 
-The checks need no broker and leave the data unchanged. The Raft log and the small files are validated by the code that
-a broker runs at startup.
+The checks need no broker and leave the data unchanged. The Raft log, the store and the small files are validated by the
+code that a broker runs at startup. As at startup, a checkpoint that a crash has interrupted is reverted.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import attrs
 
 from tq import limits
 from tq.broker.cluster_member import ELECTION_MS
+from tq.broker.replica import damage_marker
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
 from tq.config import Config
@@ -25,8 +26,13 @@ from tq.raft.log.inspection import InspectedLog, inspect_log
 from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.membership.other_clusters import OtherClusters
 from tq.raft.snapshots import find_pending_id, read_verified
-from tq.store.lmdb_file import find_structure_problem, read_committed_index
-from tq.store.lmdb_store import LmdbStore
+from tq.statemachine import format_version
+from tq.statemachine.format_version import UnsupportedFormat
+from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.store import keys
+from tq.store.lmdb_file import build_corruption_error, find_structure_problem
+from tq.store.lmdb_reader import StoreReader, open_reader
+from tq.store.lmdb_store import LmdbStore, recover_file
 from tq.store.store import STORE_DIRECTORY
 from tq.system import LOCK_NAME, Clock, RealDisk
 
@@ -44,11 +50,13 @@ class Finding:
     Attributes:
         subject: A short label, which appears in the JSON output.
         text: What was found and, for a problem, how to fix it.
+        is_note: Whether the finding deserves attention, although it is not a problem.
     """
 
     subject: str
     text: str
     is_problem: bool = False
+    is_note: bool = False
 
 
 def check_node(
@@ -58,7 +66,7 @@ def check_node(
     is_deep: bool,
     as_owner: Callable[[str], AbstractContextManager[None]] | None = None,
 ) -> Iterator[Finding]:
-    """Yield the findings, with the slow checks last. ``is_deep`` also checks the store's structure.
+    """Yield the findings, with the slow checks last. ``is_deep`` also checks every page and row of the store.
 
     Opening the store can create its lock file, so that happens inside ``as_owner(data directory)``.
     """
@@ -77,16 +85,9 @@ def check_node(
     # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
     is_stopped = _try_lock(disk)
     try:
-        # Opening a corrupt store can abort the process, so its structure is checked first.
-        store = _check_store(disk, is_stopped=is_stopped) if is_deep and disk.exists(STORE_DIRECTORY) else None
-        if store is not None and store.is_problem:
-            yield store
-            return
         with nullcontext() if as_owner is None else as_owner(directory):
-            log = _check_log(disk, clock, is_stopped=is_stopped)
-        yield log
-        if store is not None:
-            yield store
+            findings = _check_data(disk, clock, is_stopped=is_stopped, is_deep=is_deep)
+        yield from findings
     finally:
         disk.unlock()
 
@@ -220,24 +221,25 @@ def _try_lock(disk: RealDisk) -> bool:
     return True
 
 
-def _check_log(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
-    """Report whether a broker could start from the Raft log.
+def _check_data(disk: RealDisk, clock: Clock, *, is_stopped: bool, is_deep: bool) -> list[Finding]:
+    """Report whether a broker could start from the store and the Raft log.
 
-    A running broker appends to, truncates and deletes segments while they are read, which can look like corruption.
-    Real corruption stays in place, so a problem counts only if the next read finds the same one.
+    A running broker changes both while they are read, which can look like corruption. Real corruption stays in place,
+    so a problem counts only if the next read finds the same one.
     """
     previous = None
     for _ in range(LOG_READS_MAX):
-        finding = _inspect_log_once(disk, clock, is_stopped=is_stopped)
-        if is_stopped or not finding.is_problem or finding == previous:
-            return finding
-        previous = finding
-    return Finding("log", "not checked, because the broker changed the Raft log during every read. Try again")
+        applied_index, store = _inspect_store(disk, clock, is_stopped=is_stopped, is_deep=is_deep)
+        log = [] if applied_index is None else [_inspect_log(disk, applied_index, is_stopped=is_stopped)]
+        problems = [finding for finding in log + store if finding.is_problem]
+        if is_stopped or not problems or problems == previous:
+            return log + store
+        previous = problems
+    return [Finding("log", "not checked, because the broker changed its files during every read. Try again")]
 
 
-def _inspect_log_once(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
+def _inspect_log(disk: RealDisk, applied_index: int, *, is_stopped: bool) -> Finding:
     try:
-        applied_index = _read_applied_index(disk, clock, is_stopped=is_stopped)
         # A broker finishes the installation of a snapshot before it opens the log.
         pending = find_pending_id(disk)
         # Once the store has adopted the snapshot, the file is the store's own, and need not match the digest any more.
@@ -262,16 +264,6 @@ def _inspect_log_once(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Find
     return Finding("log", _describe_log(log, is_stopped=is_stopped))
 
 
-def _read_applied_index(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> int:
-    """Return the last entry that the store has applied. Raises DataDamaged, StorageFailed or Unsupported."""
-    if not disk.exists(STORE_DIRECTORY):
-        return 0
-    if not is_stopped:
-        return read_committed_index(disk, STORE_DIRECTORY)
-    with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
-        return store.checkpointed_index
-
-
 def _describe_log(log: InspectedLog, *, is_stopped: bool) -> str:
     size = sum(scan.end for scan in log.scans.values())
     text = f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match"
@@ -283,17 +275,51 @@ def _describe_log(log: InspectedLog, *, is_stopped: bool) -> str:
     return text
 
 
-def _check_store(disk: RealDisk, *, is_stopped: bool) -> Finding:
-    """Check the structure of the LMDB store, unless a running broker is using it."""
+def _inspect_store(
+    disk: RealDisk, clock: Clock, *, is_stopped: bool, is_deep: bool
+) -> tuple[int | None, list[Finding]]:
+    """Return the last entry that the store has applied, or None if the store is unusable, and the findings."""
+    if not disk.exists(STORE_DIRECTORY):
+        return 0, []
+    try:
+        damage_marker.check(disk)
+        # LMDB cannot share a store with a process in another container, and it can crash on corrupt metadata.
+        with open_reader(disk, STORE_DIRECTORY) as reader:
+            checksums = _check_checksums(reader)
+        if is_stopped:
+            _open_store(disk, clock, is_deep=is_deep)
+    except (TqError, UnsupportedFormat, OSError) as error:
+        return None, [Finding("store", error.message if isinstance(error, TqError) else str(error), is_problem=True)]
     if not is_stopped:
-        return Finding(
-            "store",
-            "not checked, because a broker is using the store. Stop the broker first, or run `tq backup` and check "
-            "the backup",
-        )
-    problem = find_structure_problem(disk.real_path(STORE_DIRECTORY))
-    if problem is not None:
-        return Finding(
-            "store", f"{disk.root}/{STORE_DIRECTORY} is corrupt ({problem}). {CORRUPTION_ADVICE}", is_problem=True
-        )
-    return Finding("store", "the store's structure is intact")
+        text = "not checked, because a broker is using the store. `tq backup` verifies every row of a running node"
+    elif is_deep:
+        text = "the store's structure is intact" + (", and all row checksums match" if reader.has_checksums else "")
+    else:
+        text = "the store opens. If the broker has crashed, add --deep to check every row for corruption"
+    return reader.applied_index, [Finding("store", text), checksums]
+
+
+def _open_store(disk: RealDisk, clock: Clock, *, is_deep: bool) -> None:
+    """Open a stopped node's store, and raise the error that would stop its broker."""
+    recover_file(disk, STORE_DIRECTORY)
+    path = disk.real_path(STORE_DIRECTORY)
+    # Reading a corrupt page can abort the process, so the structure is checked first.
+    if is_deep and (problem := find_structure_problem(path)) is not None:
+        raise build_corruption_error(path, problem)
+    with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+        format_version.load(store.txn)
+        if is_deep:
+            for _ in store.copy().read_rows():
+                pass
+
+
+def _check_checksums(reader: StoreReader) -> Finding:
+    """Report a store without row checksums. That is only a note, because an upgrade must not make doctor fail."""
+    if reader.has_checksums:
+        return Finding("checksums", "every row of the store has a checksum")
+    can_convert = keys.unpack_u64(reader.meta.get(keys.FORMAT)) >= CHECKSUMS_FORMAT
+    text = (
+        "the store has no row checksums, so it is unprotected against corrupt values. To add them, stop the broker and "
+        f"run `tq compact --config FILE`{'' if can_convert else ' after the downgrade window has ended'}"
+    )
+    return Finding("checksums", text, is_note=True)

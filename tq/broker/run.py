@@ -333,7 +333,7 @@ class BrokerProcess:
                     maps_free_space=True,
                 )
             except DataDamaged:
-                if await self._was_removed():
+                if await _was_removed(self.peers):
                     return True
                 raise
             stack.callback(store.close)
@@ -345,7 +345,7 @@ class BrokerProcess:
                     config, self.identity, self.disk, self.clock, self.random, sync, store.checkpointed_index
                 )
             except DataDamaged:
-                if await self._was_removed():
+                if await _was_removed(self.peers):
                     return True
                 raise
             stack.callback(node.close)
@@ -400,10 +400,6 @@ class BrokerProcess:
             broker.replica.checkpoint()
             self._log.info("broker stopped", applied=broker.applied_index)
         return False
-
-    async def _was_removed(self) -> bool:
-        """Ask the configured peers whether this node was removed, in which case its corrupt data no longer matters."""
-        return self.peers is not None and await self.peers.was_removed(logged_members=[])
 
     def _record_damage(self, store: LmdbStore, broker: Broker) -> None:
         """Keep a corrupt node stopped until it is rebuilt, unless it has the only copy of the data."""
@@ -477,6 +473,11 @@ class BrokerProcess:
             self.config, store, node, self.disk, self.clock, self.random, cluster_id, send, new_background=ThreadRunner,
             admin_keys=self.admin_file.keys, secrets=() if self.peers is None else self.peers.secrets,
         )  # fmt: skip
+
+
+async def _was_removed(peers: PeerNetwork | None) -> bool:
+    """Ask the configured peers whether this node was removed, in which case its corrupt data no longer matters."""
+    return peers is not None and await peers.was_removed(logged_members=[])
 
 
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:

@@ -488,7 +488,7 @@ def _check_replica(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
         return []
     voters = {other["id"] for other in cluster.nodes if not other.get("joining")}
     text = f"it applied log entry {min(indexes.values())} differently from {join_names(list(indexes))}"
-    if is_down(node) and 2 * len(voters & indexes.keys()) > len(voters):
+    if not node.get("reachable") and 2 * len(voters & indexes.keys()) > len(voters):
         text = f"stopped because its store is corrupt: {text}"
         action, command = "check its disk and memory, and rebuild it", "tq cluster rebuild --config FILE"
     else:

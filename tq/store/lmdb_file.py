@@ -246,17 +246,3 @@ def check_lock_file(path: str) -> None:
             f"cannot write to {path}: the disk is full or has failed. Free some space, and try again. On a "
             "copy-on-write file system such as btrfs or ZFS, you may have to delete a snapshot of the volume"
         ) from error
-
-
-def read_committed_index(disk: RealDisk, directory: str) -> int:
-    """Return the last log entry in the store's newest commit, even while a broker in another process uses the store.
-
-    Raises DataDamaged or StorageFailed.
-    """
-    try:
-        with lmdb.open(disk.real_path(directory), readonly=True, create=False, max_dbs=1, lib_version=0) as environment:
-            meta = environment.open_db(table_name(Table.META), create=False)
-            with environment.begin(meta) as txn:
-                return read_applied_index(txn, meta)
-    except lmdb.Error as error:
-        raise translate_error(error, disk.real_path(f"{directory}/{FILE_NAME}")) from error

@@ -30,7 +30,7 @@ Rejected alternatives:
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Final, NoReturn
 
 import lmdb
@@ -128,13 +128,7 @@ class LmdbStore:
                 lmdb_file.create_store(disk, directory, self._map_bytes)
             file = lmdb_file.open_file(disk, f"{directory}/{lmdb_file.FILE_NAME}")
             if not is_durable:
-                disk.sync_directory()
-                lmdb_sync.revert_unsynced_commit(disk, directory, file, *lmdb_file.read_headers(file, path))
-                # LMDB maps the file into memory. If the file were shorter than its header declares, a read could cause
-                # SIGBUS.
-                lmdb_file.extend_file(file, path)
-                file.sync()
-                lmdb_sync.forget_synced_header(disk, directory)
+                recover_file(disk, directory)
             self._has_synced_header = False
             environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes, sync=False)
             lmdb_file.check_header_layout(file, path, environment)
@@ -462,3 +456,14 @@ class LmdbStore:
         if now_ms >= self._next_reader_check_ms:
             self._next_reader_check_ms = now_ms + READER_CHECK_MS
             self._environment.reader_check()
+
+
+def recover_file(disk: RealDisk, directory: str) -> None:
+    """Make the data file of a store that is not in use durable and safe to map. Raises DataDamaged or OSError."""
+    name = f"{directory}/{lmdb_file.FILE_NAME}"
+    with closing(lmdb_file.open_file(disk, name)) as file:
+        disk.sync_directory()
+        lmdb_sync.revert_unsynced_commit(disk, directory, file, *lmdb_file.read_headers(file, disk.real_path(name)))
+        lmdb_file.extend_file(file, disk.real_path(name))
+        file.sync()
+        lmdb_sync.forget_synced_header(disk, directory)

@@ -86,11 +86,17 @@ def revert_unsynced_commit(disk: Disk, directory: str, data_file: File, older: H
 
     The caller must sync the data file before it calls ``forget_synced_header``.
     """
+    if is_last_synced(disk, directory, older):
+        data_file.write(newer.offset, older.renumbered(older.commit_id - 1))
+
+
+def is_last_synced(disk: Disk, directory: str, header: Header) -> bool:
+    """Return whether the file ``synced`` contains this header. Raises OSError."""
     path = f"{directory}/{SYNCED_NAME}"
-    if disk.exists(path):
-        with closing(disk.open(path)) as file:
-            if older.fields in file.read(0, lmdb_file.HEADER_BYTES * _COPIES):
-                data_file.write(newer.offset, older.renumbered(older.commit_id - 1))
+    if not disk.exists(path):
+        return False
+    with closing(disk.open(path)) as file:
+        return header.fields in file.read(0, lmdb_file.HEADER_BYTES * _COPIES)
 
 
 def forget_synced_header(disk: Disk, directory: str) -> None:

@@ -221,11 +221,12 @@ def test_the_applied_index_is_in_the_checkpoint(store: Store) -> None:
 
 
 def test_a_checkpoint_without_changes_writes_nothing(store: Store) -> None:
+    before = store.statistics().checkpoints
     fill(store, TASKS, b"a")
     store.checkpoint(3)
     done = store.statistics().checkpoints
     store.checkpoint(3)
-    assert store.statistics().checkpoints == done == 1
+    assert store.statistics().checkpoints == done == before + 1
 
 
 def test_dirty_bytes_rise_with_changes_and_fall_at_checkpoints(store: Store) -> None:

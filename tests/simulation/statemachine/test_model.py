@@ -25,7 +25,8 @@ from tq.model import task_spec
 from tq.model.enums import Feature, Outcome, State
 from tq.sim.clock import VirtualClock
 from tq.statemachine import commands as c
-from tq.statemachine.apply import StateMachine
+from tq.statemachine import salvage
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import to_array
 from tq.store.lmdb_store import LmdbStore
@@ -701,10 +702,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def _on_lmdb(self) -> bytes:
         with tempfile.TemporaryDirectory() as folder:
             store = open_lmdb(Path(folder))
+            store.add_checksums_if_small()
             machine = StateMachine(store.txn)
             for index, raw in self.pair.entries:
                 machine.apply(index, raw)
             digest = state_digest(store.txn)
+            assert (salvage.repair(store.txn), state_digest(store.txn)) == ({}, digest), (
+                "salvage changed an intact state"
+            )
+            salvage.rehearse(
+                store.txn,
+                lambda command, ms: machine.apply(
+                    machine.index + 1, encode_entry(ms, [command], machine.format)
+                ).responses[0],
+            )
             store.close()
             return digest
 

@@ -24,7 +24,6 @@ from tests.system.powerloss.calls import (
     Create,
     MakeDirectory,
     Mark,
-    RecordingFailed,
     Remove,
     Rename,
     Sync,
@@ -216,9 +215,11 @@ class DiskModel:
         node = self._node(old)
         old_parent, old_name = self._parent(old)
         new_parent, new_name = self._parent(new)
-        if old_parent is not new_parent:
-            raise RecordingFailed(f"{old} was renamed to {new}: into another directory")
-        old_parent.change((old_name, None), (new_name, node))
+        if old_parent is new_parent:
+            old_parent.change((old_name, None), (new_name, node))
+        else:  # Each directory's change can survive without the other's.
+            old_parent.change((old_name, None))
+            new_parent.change((new_name, node))
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
         parent_path, _, name = path.rpartition("/")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from tests.support import corruption
 from tq import config
 from tq.broker import doctor
 from tq.broker.doctor import Finding
@@ -19,6 +21,7 @@ from tq.raft.log.recovery import open_journal
 from tq.raft.membership.bootstrap import Identity
 from tq.sim.clock import VirtualClock
 from tq.store.lmdb_store import LmdbStore
+from tq.store.tables import Table
 from tq.system import RealClock, RealDisk, RealRandom
 
 
@@ -123,7 +126,6 @@ def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
 def test_deep_check_finds_store_corruption(disk: RealDisk) -> None:
     path = Path(disk.root, "store", "data.mdb")
     path.write_bytes(path.read_bytes()[: 3 * 4096])
-    assert "store" not in run_checks(disk, deep=False)
     assert run_checks(disk)["store"].is_problem
 
 
@@ -167,3 +169,36 @@ def test_restored_directory_is_healthy(tmp_path: Path) -> None:
         store.checkpoint(1_000)
     restore.finish(disk, RealRandom(), 1_000)
     assert not run_checks(disk, deep=False)["log"].is_problem
+
+
+def test_store_without_checksums_is_a_note(disk: RealDisk) -> None:
+    actual = run_checks(disk)["checksums"]
+    assert (actual.is_note, actual.is_problem, "tq compact" in actual.text) == (True, False, True)
+
+
+def test_deep_check_verifies_row_checksums(disk: RealDisk) -> None:
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        store.add_checksums_if_small()
+        store.txn.put(Table.SPECS, b"id", b"pay 1000")
+        store.checkpoint(5)
+    actual = run_checks(disk)
+    assert (actual["store"].is_problem, actual["checksums"].is_note) == (False, False)
+    corruption.flip(Path(disk.root), b"pay 1000")
+    assert corruption.names_remedy(run_checks(disk)["store"].text)
+
+
+def test_commit_that_a_power_loss_tore_is_not_corruption(disk: RealDisk, tmp_path: Path) -> None:
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        store.checkpoint(5)
+        store.txn.put(Table.SPECS, b"id", b"never synced")
+        store.begin_checkpoint(6)
+        crashed = shutil.copytree(disk.root, tmp_path / "crashed")
+    corruption.zero_pages(crashed, b"never synced")
+    assert not run_checks(RealDisk(str(crashed)))["store"].is_problem
+
+
+def test_running_node_is_checked_without_lmdbs_reader_table(disk: RealDisk) -> None:
+    """LMDB identifies readers by their process IDs, which can be equal in two containers."""
+    disk.lock()
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store, closing(store.copy()):
+        assert not {"store", "log"} & set(wrong(run_checks(disk)))

@@ -123,11 +123,11 @@ class ReplicaComparison:
             case {"first": int(first), "outcomes": bytes(data), "is_greeting": bool(is_greeting)} if (
                 len(data) % OUTCOME_BYTES == 0
             ):
-                peer = self._peers[id]
-                peer.outcomes.add(first, data)
                 if is_greeting:  # The peer may have been rebuilt.
-                    peer.next_to_send, peer.next_to_compare, peer.disagrees_at = 0, 0, None
-                    self._compare(id, peer)
+                    self._peers[id] = _Peer(is_greeted=self._peers[id].is_greeted)
+                self._peers[id].outcomes.add(first, data)
+                if is_greeting:  # A disagreement that still exists must not disappear until the next exchange.
+                    self._compare(id, self._peers[id])
             case _:
                 raise ProtocolError(f"node {id} sent malformed outcomes")
 

@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing
 import attrs
 
 from tq.broker.offline.read_tasks import lock_data_dir
+from tq.broker.replica import damage_marker
 from tq.errors import DiskFull, StorageFailed
 from tq.statemachine import format_version
 from tq.statemachine.log_formats import CHECKSUMS_FORMAT
@@ -48,6 +49,7 @@ def compact(root: str, clock: Clock, on_progress: Callable[[int, int], None]) ->
         DataDamaged, StorageFailed, Unsupported: The store cannot be read or written.
     """
     with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+        damage_marker.check(disk)
         before = store.statistics()
         try:
             store.intake().drop()  # An unfinished copy must not count as used space.

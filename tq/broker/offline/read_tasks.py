@@ -8,21 +8,26 @@ leaves it unchanged.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from tq import limits
-from tq.errors import ConfigError, DataDamaged, StorageFailed
+from tq.broker.replica.entry_failure import EntryFailed, apply_entry
+from tq.errors import ConfigError, DataDamaged, StorageFailed, Unsupported
 from tq.model.views import TaskView
 from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.statemachine.apply import Settings, StateMachine
+from tq.statemachine.format_version import UnsupportedFormat
+from tq.statemachine.log_formats import CHECKSUMS_FORMAT
 from tq.statemachine.views import queries
 from tq.store.lmdb_store import LmdbStore
-from tq.store.store import STORE_DIRECTORY, StoreFull
+from tq.store.store import STORE_DIRECTORY, Store, StoreFull
 from tq.store.txn import ReadTxn
 from tq.system import RealClock, RealDisk
+
+T = TypeVar("T")
 
 
 @contextmanager
@@ -94,33 +99,49 @@ def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator
             return
 
 
-def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False) -> None:
-    """Bring the store up to date by applying the log entries that it does not contain yet.
+def retry_if_full(store: Store, change: Callable[[], T]) -> T:
+    """Call ``change``. If the store's memory map fills up, roll back, enlarge the map, and call it again."""
+    while True:
+        try:
+            return change()
+        except StoreFull:
+            store.rollback()
+            store.grow()
 
-    An LMDB store has a fixed maximum size. If the store fills up, the uncommitted changes are rolled back, the size is
-    increased, and the entries are applied again. The changes are written to disk only if ``persist`` is true.
-    """
-    while not _try_apply_log(log, store, persist=persist):
-        store.rollback()
-        store.grow()
 
-
-def _try_apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool) -> bool:
-    """Apply the log entries after the store's checkpoint. Return False if the store's memory map is too small.
+def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False, before: int | None = None) -> None:
+    """Apply the log entries that the store does not contain yet, up to but excluding the entry ``before``.
 
     The changes are written to disk only if ``persist`` is true.
+
+    Raises:
+        DataDamaged: The store is corrupt, or the state machine fails on an entry.
+        Unsupported: A newer version wrote the store or an entry.
     """
-    machine, last_index = StateMachine(store.txn, Settings()), store.checkpointed_index
     try:
-        for index, data in log.read_entries(last_index):
-            # An entry without data holds no command for the state machine.
-            if data:
-                machine.apply(index, data)
-            last_index = index
-            if persist and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
-                store.checkpoint(last_index)
-        if persist:
+        retry_if_full(store, lambda: _apply_entries(log, store, persist=persist, before=before))
+    except UnsupportedFormat as error:
+        raise Unsupported(str(error)) from error
+    except EntryFailed as error:
+        raise DataDamaged(
+            f"{error.summary}. To continue without this entry and the later ones, run `tq restore` on the data "
+            f"directory with `--before-entry {error.index}`"
+        ) from error
+
+
+def _apply_entries(log: OfflineLogReader, store: LmdbStore, *, persist: bool, before: int | None) -> None:
+    machine, last_index = StateMachine(store.txn, Settings()), store.checkpointed_index
+    for index, data in log.read_entries(last_index):
+        if before is not None and index >= before:
+            break
+        # An entry without data holds no command for the state machine.
+        if data:
+            old_format = machine.format
+            apply_entry(machine, index, data)
+            if old_format < CHECKSUMS_FORMAT <= machine.format:
+                store.add_checksums_if_small()
+        last_index = index
+        if persist and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
             store.checkpoint(last_index)
-    except StoreFull:
-        return False
-    return True
+    if persist:
+        store.checkpoint(last_index)

@@ -13,14 +13,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 import attrs
 
 from tq import limits
 from tq.broker.offline import rebuild
 from tq.broker.offline.backup_file import BackupHeader, Stream, read_header, read_state
+from tq.broker.offline.read_tasks import retry_if_full
+from tq.broker.offline.recover_state import NO_LOSS, AcceptedLoss
 from tq.broker.offline.stopped_node import LogPosition, open_stopped_node
 from tq.errors import ConfigError
 from tq.raft.log import checksummed_file
@@ -33,7 +36,7 @@ from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.commands import SessionClose
 from tq.store import keys
 from tq.store.lmdb_store import LmdbStore
-from tq.store.store import STORE_DIRECTORY, Store, StoreFull
+from tq.store.store import STORE_DIRECTORY, Store
 from tq.store.tables import Table
 from tq.system import LOCK_NAME, Clock, Disk, Random, RealDisk
 
@@ -48,7 +51,8 @@ class RestoreResult:
         tasks: The number of tasks in each state.
         keys: The names of the valid API keys.
         data_loss: For a stopped node, a description of the data that its directory has lost, or None.
-        last_entry: For a stopped node, the last entry up to which its data is complete.
+        last_entry: For a stopped node, the last entry up to which its data is complete, unless entries were left out.
+        report: For a stopped node, lines that describe what was repaired or left out.
     """
 
     header: BackupHeader
@@ -56,6 +60,7 @@ class RestoreResult:
     keys: list[str]
     data_loss: str | None = None
     last_entry: LogPosition | None = None
+    report: Sequence[str] = ()
 
 
 def begin(disk: Disk, random: Random, node_id: str) -> None:
@@ -101,12 +106,7 @@ def prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool = True) -
 
     Without ``with_keys``, the API keys are deleted. If the store is full, it is enlarged and the work is repeated.
     """
-    while True:
-        try:
-            return _try_prepare_new_cluster(store, wall_ms, with_keys=with_keys)
-        except StoreFull:
-            store.rollback()
-            store.grow()
+    return retry_if_full(store, lambda: _try_prepare_new_cluster(store, wall_ms, with_keys=with_keys))
 
 
 def restore(
@@ -120,29 +120,38 @@ def restore(
     """
     header = read_header(stream)
 
-    def fill(store: LmdbStore) -> BackupHeader:
+    def fill(store: LmdbStore) -> tuple[BackupHeader, list[str]]:
         """Copy the backup's data into a staging file (``intake``), and then make that file the store's state."""
         intake = store.intake()
         for data in read_state(stream, header):
             intake.write(data)
         intake.finish(header.index)
         store.adopt(intake)()
-        return header
+        return header, []
 
     return _restore(disk, clock, random, node_id, header, fill, with_keys=with_keys)
 
 
 def restore_node(
-    disk: RealDisk, clock: Clock, random: Random, node_id: str, root: str, *, with_keys: bool = True
+    disk: RealDisk,
+    clock: Clock,
+    random: Random,
+    node_id: str,
+    root: str,
+    *,
+    with_keys: bool = True,
+    accepted: AcceptedLoss = NO_LOSS,
 ) -> RestoreResult:
     """Restore a cluster from the data directory ``root`` of a stopped node, instead of from a backup file.
 
     The data is copied into ``disk``, and a failure leaves ``disk`` unchanged. The result also reports up to which log
     entry the stopped node's data was complete, and any data that it had lost.
     """
-    with open_stopped_node(root, clock) as node:
-        result = _restore(disk, clock, random, node_id, node.header, node.copy_into, with_keys=with_keys)
-        return attrs.evolve(result, data_loss=node.data_loss, last_entry=node.last_entry)
+    with open_stopped_node(root) as node:
+        fill = partial(node.copy_into, accepted=accepted)
+        result = _restore(disk, clock, random, node_id, node.header, fill, with_keys=with_keys)
+        last_entry = node.last_entry if accepted.before_entry is None else None
+        return attrs.evolve(result, data_loss=node.data_loss, last_entry=last_entry)
 
 
 @contextmanager
@@ -246,13 +255,13 @@ def _reset_identity(disk: Disk, data: bytes | None) -> None:
 
 
 def _restore(
-    disk: RealDisk, clock: Clock, random: Random, node_id: str, header: BackupHeader, fill: Callable[[LmdbStore], BackupHeader], *, with_keys: bool
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, header: BackupHeader, fill: Callable[[LmdbStore], tuple[BackupHeader, list[str]]], *, with_keys: bool
 ) -> RestoreResult:  # fmt: skip
     """Mark a data directory as being restored, let ``fill`` populate its store, and make it ready for a new cluster.
 
     ``header`` describes the data to restore. ``fill`` returns the final header, which may be more recent if it has
-    applied log entries. Without ``with_keys``, the API keys in the data are deleted. Everything is undone if any step
-    fails.
+    applied log entries, and a report. Without ``with_keys``, the API keys in the data are deleted. Everything is undone
+    if any step fails.
     """
     if clock.wall_ms() < header.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
@@ -265,12 +274,12 @@ def _restore(
         begin(disk, random, node_id)
         undo.callback(_abandon, disk, old_identity)
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
-            header = fill(store)
+            header, report = fill(store)
             last_index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
             task_counts, key_names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
         finish(disk, random, last_index)
         undo.pop_all()
-    return RestoreResult(header, task_counts, key_names)
+    return RestoreResult(header, task_counts, key_names, report=report)
 
 
 def finish(disk: Disk, random: Random, index: int) -> None:

@@ -13,26 +13,26 @@ those tasks, or it could not have been elected, and this log matches that leader
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, contextmanager
 
 import attrs
 
 from tq.broker.offline.backup_file import BackupHeader
-from tq.broker.offline.compact import replace_with_copy
-from tq.broker.offline.read_tasks import apply_log, describe_gap, lock_data_dir
-from tq.errors import ConfigError
+from tq.broker.offline.read_tasks import describe_gap, lock_data_dir
+from tq.broker.offline.recover_state import AcceptedLoss, StateRecovery, is_whole_history
+from tq.errors import ConfigError, DataDamaged
 from tq.model import cbor
 from tq.raft.log.voter_lists import MembershipList
 from tq.raft.membership import bootstrap
 from tq.raft.offline_reader import OfflineLogReader
-from tq.raft.snapshots import find_pending_id, read_verified
+from tq.raft.snapshots import find_pending_id
 from tq.statemachine.views import queries
 from tq.store import keys
+from tq.store.lmdb_reader import StoreReader, open_reader
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
-from tq.system import Clock, RealDisk
+from tq.system import RealDisk
 from tq.version import VERSION
 
 
@@ -63,35 +63,22 @@ class StoppedNode:
     cluster_id: bytes | None
     data_loss: str | None
     _disk: RealDisk
-    _store: LmdbStore
+    _reader: StoreReader | None
     _log: OfflineLogReader
 
-    def copy_into(self, store: LmdbStore) -> BackupHeader:
+    def copy_into(self, store: LmdbStore, accepted: AcceptedLoss) -> tuple[BackupHeader, list[str]]:
         """Durably copy the node's stored state into ``store``, and apply the node's remaining Raft log entries to it.
 
-        Return a ``BackupHeader`` that describes the result, including its cluster ID, cluster name and latest time.
-        Raises ConfigError, DataDamaged, StorageFailed, Unsupported or OSError.
+        Return a header that describes the result, and lines that describe what was repaired or left out. Raises
+        ConfigError, DataDamaged, StorageFailed, Unsupported or OSError.
         """
-        self._copy_state(store)
-        apply_log(self._log, store, persist=True)
-        cluster, name = _read_cluster(store.txn)
-        return attrs.evolve(self.header, time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name)
-
-    def _copy_state(self, store: LmdbStore) -> None:
-        """Copy the node's store, or its pending snapshot if that is newer, into ``store``."""
-        pending = find_pending_id(self._disk)
-        if pending is None or pending.index <= self._store.checkpointed_index:
-            replace_with_copy(store, self._store)
-            return
-        intake = store.intake()
-        for data in read_verified(self._disk, pending):
-            intake.write(data)
-        intake.finish(pending.index)
-        store.adopt(intake)()
+        report = StateRecovery(self._disk, self._reader, self._log, store, accepted).run()
+        cluster, name = _decode_cluster(store.txn.get(Table.META, keys.CLUSTER))
+        return attrs.evolve(self.header, time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name), report
 
 
 @contextmanager
-def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
+def open_stopped_node(root: str) -> Iterator[StoppedNode]:
     """Lock and open the data directory ``root`` of a stopped node, and determine how much of its data is intact.
 
     The data consists of the store, or a newer snapshot that was not installed yet, and the Raft log entries after it.
@@ -101,18 +88,28 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
         ConfigError: ``root`` is not a data directory, or a broker is using it.
         DataDamaged, StorageFailed, Unsupported, OSError: The store cannot be opened.
     """
-    with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+    with lock_data_dir(root) as disk, ExitStack() as stack:
         pending_snapshot = find_pending_id(disk)
         log = OfflineLogReader(disk, pending_snapshot)
-        cluster, name = _read_cluster(store.txn)
-        index = max(log.last_index, store.checkpointed_index)
+        try:
+            reader = stack.enter_context(open_reader(disk, STORE_DIRECTORY))
+        except DataDamaged as error:
+            if pending_snapshot is None and not is_whole_history(log, None):
+                raise DataDamaged(
+                    f"cannot restore from {root}: the metadata of its store is corrupt, and its Raft log no longer has "
+                    "all entries. Use another node's data directory or a backup"
+                ) from error
+            reader = None
+        meta, store_index = ({}, 0) if reader is None else (reader.meta, reader.applied_index)
+        cluster, name = _decode_cluster(meta.get(keys.CLUSTER))
+        index = max(log.last_index, store_index)
         members = _read_members(disk, log.read_membership())
         # Describe the data as if it were a backup. There is no backup file, so the size and digest are empty.
         header = BackupHeader(
-            index, size=0, digest=b"", time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name,
+            index, size=0, digest=b"", time_ms=keys.unpack_u64(meta.get(keys.LOG_TIME)), cluster=cluster, name=name,
             version=VERSION, members=members,
         )  # fmt: skip
-        state_position = LogPosition(0, store.checkpointed_index)
+        state_position = LogPosition(0, store_index)
         if pending_snapshot is not None and pending_snapshot.index > state_position.index:
             state_position = LogPosition(pending_snapshot.term, pending_snapshot.index)
         # The data normally ends with the log, but a snapshot that was just received can be newer.
@@ -120,17 +117,17 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
         data_loss = describe_gap(root, state_position.index, log)
         if data_loss is not None:
             last_entry = state_position
-        elif not log.is_intact or log.last_index < store.checkpointed_index:
+        elif not log.is_intact or log.last_index < store_index:
             data_loss = (
                 f"the Raft log in {root} is corrupt, and the data ends at entry {index}. Any later changes are missing"
             )
         record = bootstrap.read_identity(disk)
         yield StoppedNode(
-            header, last_entry, None if record is None else record.cluster_id, data_loss, disk, store, log
+            header, last_entry, None if record is None else record.cluster_id, data_loss, disk, reader, log
         )
 
 
-def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosition]:
+def rank_by_last_entry(roots: Sequence[str]) -> dict[str, LogPosition]:
     """Return the last complete entry of each data directory, newest first.
 
     Raises the same errors as ``open_stopped_node``, and ConfigError if the directories belong to different clusters.
@@ -138,7 +135,7 @@ def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosit
     positions: dict[str, LogPosition] = {}
     clusters: dict[bytes, str] = {}
     for root in roots:
-        with open_stopped_node(root, clock) as node:
+        with open_stopped_node(root) as node:
             positions[root] = node.last_entry
             if node.cluster_id is not None:
                 clusters[node.cluster_id] = root
@@ -150,9 +147,9 @@ def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosit
     return dict(sorted(positions.items(), key=lambda item: item[1], reverse=True))
 
 
-def _read_cluster(txn: ReadTxn) -> tuple[str, str]:
+def _decode_cluster(row: bytes | None) -> tuple[str, str]:
     """Return the cluster's ID in hexadecimal and its name, or ``("", "?")`` if the store has none yet."""
-    id, name = cbor.loads(txn.get(Table.META, keys.CLUSTER) or cbor.dumps([b"", "?"]))
+    id, name = cbor.loads(row or cbor.dumps([b"", "?"]))
     return id.hex(), name
 
 

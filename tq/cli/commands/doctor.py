@@ -145,7 +145,10 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
         # Skip a finding that was already added above as a configuration warning.
         if finding.text in warnings:
             continue
-        rows.append(_build_finding(node, finding.subject, finding.text, is_problem=finding.is_problem))
+        state = "note" if finding.is_note else "ok"
+        rows.append(
+            _build_finding(node, finding.subject, finding.text, is_problem=finding.is_problem, state_otherwise=state)
+        )
     return settings, rows
 
 

@@ -15,12 +15,14 @@ from tq.cli import times
 from tq.cli.base import EXIT_USAGE, fail, reports_errors
 from tq.cli.commands.backup import open_backup
 from tq.cli.console import echo, print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.cli.provisioning.file_owner import as_owner
 from tq.errors import StorageFailed
 from tq.model.enums import join_names
 
 if TYPE_CHECKING:
+    from tq.broker.offline.recover_state import AcceptedLoss
     from tq.broker.offline.restore import RestoreResult
     from tq.config import Config, PeerEntry
     from tq.system import RealDisk
@@ -54,6 +56,19 @@ def restore(
     without_keys: Annotated[
         bool, typer.Option("--without-keys", help="Do not restore the API keys of clients and workers.")
     ] = False,
+    before_entry: Annotated[
+        int | None,
+        typer.Option(
+            "--before-entry",
+            metavar="N",
+            parser=make_integer_parser(2),
+            help="Leave out log entry N and all later ones, and list them. Use this if the brokers cannot apply it.",
+        ),
+    ] = None,
+    salvage: Annotated[
+        bool,
+        typer.Option("--salvage", help="Restore the intact rows of a corrupt store, and list the data that is lost."),
+    ] = False,
 ) -> None:
     """Create a new cluster from the backup in FILE.
 
@@ -70,6 +85,7 @@ def restore(
     Example: tq restore /var/lib/tq /mnt/broker2 --config /etc/tq/broker.toml
     """
     portability.require_unix("`tq restore`")
+    from tq.broker.offline.recover_state import NO_LOSS, AcceptedLoss
     from tq.broker.run import open_disk
     from tq.config import load
 
@@ -80,11 +96,14 @@ def restore(
             f"{non_directories[0]} is not a directory. Pass either one backup file, or one or more data directories",
             EXIT_USAGE,
         )
+    accepted = AcceptedLoss(before_entry, corrupt_rows=salvage)
+    if accepted != NO_LOSS and not files[0].is_dir():
+        fail(f"--before-entry and --salvage apply only to a data directory, which {files[0]} is not", EXIT_USAGE)
     # A directory needs no stream. If this runs as root, the files are written as the data directory's owner.
     with nullcontext() if files[0].is_dir() else open_backup(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
-            restored = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
+            restored = _restore(stream or files, disk, settings.node.id, accepted, with_keys=not without_keys)
         except OSError as error:
             raise StorageFailed(
                 f"cannot access {error.filename or disk.root}: {error.strerror or error}. Nothing was restored"
@@ -95,7 +114,9 @@ def restore(
     _print_summary(restored, settings)
 
 
-def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> RestoreResult:
+def _restore(
+    source: IO[bytes] | list[Path], disk: RealDisk, node: str, accepted: AcceptedLoss, *, with_keys: bool
+) -> RestoreResult:
     """Restore a cluster's data into the data directory ``disk``, and return a summary of what was restored.
 
     ``source`` is either a backup stream or a list of old data directories, of which the most up-to-date one is used.
@@ -118,18 +139,20 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
                 # Reject a target that was already restored: its Raft terms cannot be compared with those of the old
                 # cluster.
                 offline_restore.check_not_restored(disk)
-                stopped_node.rank_by_last_entry(source_dirs, clock)  # Reject a wrong argument before any file is moved.
+                stopped_node.rank_by_last_entry(source_dirs)  # Reject a wrong argument before any file is moved.
             old_files_dir = f"{disk.root}/{stack.enter_context(offline_restore.move_aside(disk, random, node))}"
             source_dirs.append(old_files_dir)
         if len(source_dirs) > 1:
-            last_entries = stopped_node.rank_by_last_entry(source_dirs, clock)
+            last_entries = stopped_node.rank_by_last_entry(source_dirs)
             print_message(
                 "data directories, newest first: "
                 f"{'; '.join(f'{root} is complete up to {last}' for root, last in last_entries.items())}"
             )
             source_dirs = list(last_entries)
         print_message(f"restoring {source_dirs[0]} into {disk.root}")
-        restored = offline_restore.restore_node(disk, clock, random, node, source_dirs[0], with_keys=with_keys)
+        restored = offline_restore.restore_node(
+            disk, clock, random, node, source_dirs[0], with_keys=with_keys, accepted=accepted
+        )
     if old_files_dir is not None:
         last_write = max((path.stat().st_mtime for path in Path(old_files_dir, "raft").glob("*.seg")), default=None)
         written_note = "" if last_write is None else f" (last written at {times.format_timestamp(last_write)})"
@@ -149,6 +172,8 @@ def _print_summary(restored: RestoreResult, settings: Config) -> None:
     print_message(f"restored cluster {restored.header.name} on {node} as of {restored_to}, with {counts or 'no'} tasks")
     if restored.data_loss is not None:
         print_message(restored.data_loss)
+    for line in restored.report:
+        print_message(line)
     if restored.keys:
         print_message(
             f"These API keys were restored and are valid: {', '.join(restored.keys)}. If you revoked any of them after "

@@ -1,0 +1,141 @@
+"""Parses the pages of an LMDB file without LMDB, which can crash on a corrupt page and cannot skip one.
+
+This is the layout of data version 1 on 64-bit systems, in which ``lmdb_file.open_environment`` creates every store. The
+version is checked when a file is opened. A tree's *branch* pages refer to other pages, and its *leaf* pages hold the
+rows. A large value is in consecutive *overflow* pages. The main tree lists the tables, and the free tree lists the
+unused pages.
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from tq import limits
+from tq.store.lmdb_file import HEADER_BYTES, HEADER_OFFSET, Header
+from tq.store.store import KEY_BYTES_MAX
+from tq.store.txn import Pair
+from tq.system import File
+
+_SIGNATURE: Final = struct.Struct("=II").pack(0xBEEFC0DE, 1)  # The magic number and the data version.
+_FREE_TREE_AT: Final = 24  # Within a header.
+_MAIN_TREE_AT: Final = 72
+_TREE: Final = struct.Struct("=32xQQ")  # row count, root page
+_PAGE: Final = struct.Struct("=Q2xHH2x")  # page number, flags, end of the node offsets
+_NODE: Final = struct.Struct(
+    "=IHH"
+)  # value size, flags, key size. In a branch, the first two are the child's page number.
+_NUMBER: Final = struct.Struct("=Q")
+_BRANCH, _LEAF = 1, 2
+_HAS_OVERFLOW: Final = 1
+_NO_PAGE: Final = (1 << 64) - 1
+_VALUE_BYTES_MAX: Final = 256 * limits.MIB  # Far above any real row. It limits what a corrupt size can allocate.
+
+
+class Tree(NamedTuple):
+    row_count: int
+    root: int
+
+
+class _Page(NamedTuple):
+    is_leaf: bool
+    data: bytes
+    node_offsets: list[int]
+
+
+def find_headers(file: File) -> list[Header]:
+    """Return the file's valid headers, oldest first."""
+    first = Header(HEADER_OFFSET, file.read(HEADER_OFFSET, HEADER_BYTES))
+    offset = HEADER_OFFSET + (first.page_bytes if _is_valid(first) else mmap.PAGESIZE)
+    headers = filter(_is_valid, (first, Header(offset, file.read(offset, HEADER_BYTES))))
+    return sorted(headers, key=lambda header: header.commit_id)
+
+
+def _is_valid(header: Header) -> bool:
+    fields = header.fields
+    return len(fields) == HEADER_BYTES and fields.startswith(_SIGNATURE) and header.page_bytes.bit_count() == 1
+
+
+class Pages:
+    """The pages of the commit that ``header`` describes. The methods raise OSError if the disk fails."""
+
+    def __init__(self, file: File, header: Header) -> None:
+        self._file = file
+        self._header = header
+        self._page_bytes = header.page_bytes
+        self._page_count = min(header.last_page + 1, file.size() // header.page_bytes)
+
+    def list_tables(self) -> dict[bytes, Tree]:
+        """Return the readable tables by name."""
+        rows = filter(None, self._read_tree(_MAIN_TREE_AT))
+        return {name: Tree(*_TREE.unpack(value)) for name, value in rows if len(value) == _TREE.size}
+
+    def list_leaves(self, tree: Tree) -> Iterator[int | None]:
+        """Yield the numbers of a tree's leaves in key order, and None for each unreadable page."""
+        stack, seen = [] if tree.root == _NO_PAGE else [tree.root], set()
+        while stack:
+            number = stack.pop()
+            page = None if number in seen else self._read_page(number)
+            seen.add(number)
+            if page is None:
+                yield None
+            elif page.is_leaf:
+                yield number
+            else:
+                stack += [_read_child(page.data, offset) for offset in reversed(page.node_offsets)]
+
+    def list_used_pages(self) -> Iterator[int]:
+        """Yield the pages that are not free, or none if that is unknown, because free pages hold outdated rows."""
+        rows = list(self._read_tree(_FREE_TREE_AT))
+        lists = [value for _commit, value in filter(None, rows) if value and len(value) % _NUMBER.size == 0]
+        if len(lists) == len(rows):
+            free: set[int] = set()
+            for value in lists:
+                count, *numbers = memoryview(value).cast("Q")
+                free.update(numbers[:count])
+            yield from (number for number in range(self._page_count) if number not in free)
+
+    def read_leaf(self, number: int | None) -> Iterator[Pair | None]:
+        """Yield a leaf's rows, and None for each unreadable one. A page that is not a leaf yields one None."""
+        page = None if number is None else self._read_page(number)
+        if page is None or not page.is_leaf:
+            yield None
+        else:
+            yield from (self._read_row(page.data, offset) for offset in page.node_offsets)
+
+    def _read_tree(self, offset: int) -> Iterator[Pair | None]:
+        for number in self.list_leaves(Tree(*_TREE.unpack_from(self._header.fields, offset))):
+            yield from self.read_leaf(number)
+
+    def _read_page(self, number: int) -> _Page | None:
+        if number >= self._page_count:
+            return None
+        data = self._file.read(number * self._page_bytes, self._page_bytes)
+        stored_number, flags, end = _PAGE.unpack_from(data)
+        if stored_number != number or flags not in (_BRANCH, _LEAF) or end % 2 or not _PAGE.size < end <= len(data):
+            return None
+        return _Page(flags == _LEAF, data, memoryview(data)[_PAGE.size : end].cast("H").tolist())
+
+    def _read_row(self, data: bytes, offset: int) -> Pair | None:
+        try:
+            size, flags, key_size = _NODE.unpack_from(data, offset)
+            start = offset + _NODE.size + key_size
+            if flags & _HAS_OVERFLOW:
+                [number] = _NUMBER.unpack_from(data, start)
+                if number >= self._page_count or size > _VALUE_BYTES_MAX:
+                    return None
+                value = self._file.read(number * self._page_bytes + _PAGE.size, size)
+            else:
+                value = data[start : start + size]
+        except struct.error:
+            return None
+        return (data[start - key_size : start], value) if 0 < key_size <= KEY_BYTES_MAX and len(value) == size else None
+
+
+def _read_child(data: bytes, offset: int) -> int:
+    if offset + _NODE.size > len(data):
+        return _NO_PAGE
+    low, high, _key_size = _NODE.unpack_from(data, offset)
+    return int(low | high << 32)
