@@ -10,7 +10,7 @@ from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.versions import SETTINGS, use_version
 from tq import Client
 
-SHORT_LOG = {**SETTINGS, "storage": {"log_keep_bytes": 1 << 20, "segment_bytes": 1 << 20}}
+SHORT_LOG = {**SETTINGS, "storage": {"log_keep_bytes": 1 << 20}}
 
 
 @pytest.mark.timeout(300)
