@@ -4,7 +4,8 @@ A corrupt key hides its row, and can misdirect the search for another row. In bo
 the corrupt row. An operation that finds no row, or the end of a range, therefore verifies the rows on both sides.
 
 Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
-methods. Scans can share it, because they finish before any other call moves it.
+methods. Scans can share it, because they finish before any other call moves it. The frequent reads test a
+checksum inline, and call ``strip_checksum`` only if it does not match.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class LmdbTxn:
             if value is None:
                 self._verify_gap(table, key)
                 return None
-            return strip_checksum(table, key, value)
+            is_valid = crc32c(key + value, table) == VALID_CRC
+            return value[WITHOUT_CHECKSUM] if is_valid else strip_checksum(table, key, value)
         except lmdb.Error as error:
             self._fail(error, table, key)
 
@@ -84,7 +86,12 @@ class LmdbTxn:
             rows = self._cursors[table].getmulti(keys)
             if not self.has_checksums:
                 return dict(rows)
-            values = dict(_strip_checksums(table, rows))
+            values = {
+                key: value[WITHOUT_CHECKSUM]
+                if crc32c(key + value, table) == VALID_CRC
+                else strip_checksum(table, key, value)
+                for key, value in rows
+            }
             if len(rows) < len(keys):
                 self._verify_absent(table, [key for key in keys if key not in values] if values else keys)
             return values
@@ -185,9 +192,9 @@ class LmdbTxn:
 
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
         """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
-        pairs = lmdb_rows.add_checksums(table, pairs) if self.has_checksums else list(pairs)
+        pairs = list(pairs)
         try:
-            self._cursors[table].putmulti(pairs)
+            self._cursors[table].putmulti(lmdb_rows.add_checksums(table, pairs) if self.has_checksums else pairs)
         except lmdb.Error as error:
             self._fail(error, table, b"")
         self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
