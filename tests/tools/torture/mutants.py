@@ -143,8 +143,8 @@ MUTANTS = (
             ),
             (
                 "tq/statemachine/attempts/claim.py",
-                "assert state == _PENDING",
-                "assert True",
+                "if state != _PENDING:",
+                "if False:",
             ),
         ),
     ),

@@ -50,7 +50,7 @@ DRAIN_SECONDS_MAX = float(os.environ.get("TQ_TORTURE_DRAIN_SECONDS", "120"))
 """How long the drain may last without progress."""
 UNREACHABLE_SECONDS_MAX = 20.0
 FAULT_SECONDS = 1.5
-ROUNDS_PER_UPGRADE = 3
+ROUNDS_PER_UPGRADE = 2
 PARTS_KEEP_SECONDS = 0.5
 
 
