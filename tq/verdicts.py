@@ -6,7 +6,11 @@ Any other exception fails the attempt. The task is then retried after its backof
 from __future__ import annotations
 
 import math
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
+
+from tq.util.retry_after import parse_retry_after
+
+_UNSPECIFIED_DELAY_S: Final = 1
 
 
 class Verdict(Exception):
@@ -26,11 +30,12 @@ class RetryAfter(Verdict):
     The attempt counts toward ``max_attempts``. To postpone a task without using up an attempt, raise ``Snooze``.
 
     Args:
-        seconds: The delay before the next attempt, which replaces the task's normal backoff.
+        seconds: The delay before the next attempt, which replaces the task's normal backoff. It takes the same
+            values as in ``Snooze``.
         message: The error message to record for this attempt.
 
     Raises:
-        ValueError: ``seconds`` is negative or not a finite number.
+        ValueError: ``seconds`` is neither a finite number nor a valid ``Retry-After`` value.
 
     Example:
         ```python
@@ -39,9 +44,9 @@ class RetryAfter(Verdict):
         ```
     """
 
-    def __init__(self, seconds: float, message: str = "") -> None:
-        self.seconds = _validate_seconds("RetryAfter", seconds)
-        super().__init__(message or f"retry requested after {seconds:g} s")
+    def __init__(self, seconds: float | str | None, message: str = "") -> None:
+        self.seconds = _to_seconds("RetryAfter", seconds)
+        super().__init__(message or f"retry requested after {self.seconds:g} s")
 
 
 @runtime_checkable
@@ -65,12 +70,13 @@ class Snooze(Verdict):
     up a try. The caller's own delay doubles with each further pause that it starts without progress, up to an hour.
 
     Args:
-        seconds: The delay before the task runs again.
+        seconds: The delay before the task runs again. You can pass the HTTP header ``Retry-After`` as it arrives: a
+            number as text, a date, or None if it is missing, which means one second. A time in the past means no delay.
         pause: A ``Limit`` to close for ``seconds``, up to one day. If the caller has the limit with a key, only that
             key is closed.
 
     Raises:
-        ValueError: ``seconds`` is negative or not a finite number.
+        ValueError: ``seconds`` is neither a finite number nor a valid ``Retry-After`` value.
         TypeError: ``pause`` is not a ``Limit``.
 
     Example:
@@ -82,13 +88,13 @@ class Snooze(Verdict):
 
     pause: Pausable | None = None
 
-    def __init__(self, seconds: float, *, pause: Pausable | None = None) -> None:
-        self.seconds = _validate_seconds("Snooze", seconds)
+    def __init__(self, seconds: float | str | None, *, pause: Pausable | None = None) -> None:
+        self.seconds = _to_seconds("Snooze", seconds)
         if pause is not None:
             if not isinstance(pause, Pausable):
                 raise TypeError(f"Snooze(pause={pause!r}): `pause` must be a limit that `app.limit()` has returned")
             self.pause = pause
-        super().__init__(f"snoozed for {seconds:g} s")
+        super().__init__(f"snoozed for {self.seconds:g} s")
 
 
 class Fatal(Verdict):
@@ -161,11 +167,17 @@ def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:
     return kind.__new__(kind, *args)
 
 
-def _validate_seconds(name: str, seconds: float) -> float:
+def _to_seconds(name: str, seconds: float | str | None) -> float:
     try:
-        if isinstance(seconds, (int, float)) and math.isfinite(seconds) and seconds >= 0:
-            return seconds
+        if isinstance(seconds, str):
+            number = parse_retry_after(seconds) if seconds.strip() else _UNSPECIFIED_DELAY_S
+        else:
+            number = _UNSPECIFIED_DELAY_S if seconds is None else seconds
+        if math.isfinite(number):
+            return max(0, number if isinstance(number, int) else float(number))
+        shown = repr(seconds)
+    except (TypeError, ValueError):
         shown = repr(seconds)
     except OverflowError:  # The integer is too large for a float.
         shown = "<a very large integer>"
-    raise ValueError(f"{name}({shown}): seconds must be a finite number that is not negative")
+    raise ValueError(f"{name}({shown}): seconds must be a finite number, or the value of a Retry-After header")

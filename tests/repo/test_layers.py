@@ -42,7 +42,7 @@ BASE = {"limits", "util", "errors", "model"}
 
 LAYERS: dict[str, set[str]] = {
     "limits": set(),
-    "verdicts": set(),
+    "verdicts": {"util"},
     "version": set(),
     "revision": set(),
     "_compat": set(),
@@ -177,6 +177,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.event_loop": {"sys"},
     "util.interrupt_safe": {"threading", "weakref"},
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
+    "util.retry_after": {"datetime", "email.utils"},
     "util.time_format": {"datetime"},
     "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
     "net.dns": {"threading"},

@@ -5,6 +5,9 @@ from __future__ import annotations
 import copy
 import math
 import pickle
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from email.utils import format_datetime
 
 import pytest
 
@@ -19,7 +22,20 @@ def test_verdicts_keep_their_delay_and_message() -> None:
     assert str(Fatal("no such address")) == "no such address"
 
 
-@pytest.mark.parametrize("seconds", [-1, math.inf, -math.inf, math.nan, "5", None])
+@pytest.mark.parametrize(
+    ("value", "seconds"),
+    [("20", 20), (" 0.5 ", 0.5), (None, 1), ("", 1), (-0.01, 0), (Decimal(2), 2), ("Sun Nov  6 08:49:37 1994", 0)],
+)
+def test_retry_after_header_is_accepted(value: str | None, seconds: float) -> None:
+    assert Snooze(value).seconds == RetryAfter(value).seconds == seconds
+
+
+def test_http_date_counts_from_now() -> None:
+    tomorrow = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
+    assert round(Snooze(tomorrow).seconds / 3600) == 24
+
+
+@pytest.mark.parametrize("seconds", [math.inf, -math.inf, math.nan, "nan", "soon", [5]])
 @pytest.mark.parametrize("verdict", [RetryAfter, Snooze])
 def test_invalid_delay_is_rejected(verdict: type[RetryAfter | Snooze], seconds: object) -> None:
     with pytest.raises(ValueError, match="seconds must be") as caught:

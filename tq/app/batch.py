@@ -20,6 +20,7 @@ from tq.app.interfaces import AppInterface
 from tq.app.invoke import TaskInvoker, require_limits
 from tq.app.limit import about
 from tq.app.serialization.codecs import Codec, Hints
+from tq.app.serialization.numpy_scalars import from_array
 from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import UnresolvedHint, materialize
 from tq.app.serialization.unions import is_union, union_members
@@ -213,11 +214,15 @@ class BatchInvoker(TaskInvoker):
         if not isinstance(values, (list, tuple)) or len(values) != len(call.items):
             if inspect.iscoroutine(returned):
                 returned.close()
-            found = f"{len(values):,} values" if isinstance(values, (list, tuple)) else type(returned).__name__
-            raise BadResult(
+            is_list = isinstance(values, (list, tuple)) and isinstance(from_array(returned), (Sequence, Iterator))
+            found = f"{len(values):,} values" if is_list else type(returned).__name__
+            error = BadResult(
                 f"{self._definition.name}() returned {found} for {pluralize(len(call.items), 'item')}. Return a list "
                 "with one value or exception per item, in the same order, or return None."
             )
+            if is_list:  # One item may be missing from it, which halving the batch will find.
+                raise error
+            values = [error] * len(call.items)  # No item is at fault, so halving would only repeat the work.
         for item, value in zip(call.items, values, strict=True):
             if isinstance(value, BaseException):
                 call.fail(item, value)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from typing import Any, Literal
 
 import attrs
 
+from tq.client.validation import normalize_number
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
 from tq.model import named_limits
@@ -80,7 +82,7 @@ class Limit:
         """
         return attrs.evolve(self, key_option=key if callable(key) else self.to_key(key))
 
-    def used(self, units: float, /) -> None:
+    def used(self, units: float | None, /) -> None:
         """Report the actual cost of the running step or task, which replaces its estimate.
 
         Repeated calls add up. The correction applies when the step's try or the task's attempt ends, even if it fails.
@@ -89,14 +91,23 @@ class Limit:
         limit, the worker logs a warning.
 
         Args:
-            units: The actual cost. Fractions are rounded up.
+            units: The actual cost. Fractions are rounded up. None, for a provider that reports no usage, keeps the
+                estimate.
 
         Raises:
-            InvalidRequest: This is a concurrency limit, or ``units`` is negative or not a number.
+            InvalidRequest: This is a concurrency limit, or ``units`` is negative or not a number. A worker logs a
+                warning and keeps the estimate instead, because a retry would pay for the call again.
         """
-        self._check_has_units("used")
-        whole_units, context = self.to_units("used", units), CURRENT.get(None)
-        if context is None or context.channel is None:
+        context = CURRENT.get(None)
+        try:
+            self._check_has_units("used")
+            whole_units = None if units is None else self.to_units("used", units)
+        except InvalidRequest as error:
+            if context is None:
+                raise
+            warn(context, "usage was not recorded because it is invalid", limit=self.name, error=error.message)
+            return
+        if whole_units is None or context is None or context.channel is None:
             return
         if context.charges is None or not charges_of(context).record_use(self.name, whole_units):
             hint = "add the limit to `limits=` of the step or task that calls `used()`."
@@ -117,6 +128,9 @@ class Limit:
             )
 
     def to_units(self, method: str, units: Any) -> int:
+        if isinstance(units, Decimal) and units.is_finite():
+            units = float(units)
+        units = normalize_number(units)
         if isinstance(units, bool) or not isinstance(units, (int, float)) or not 0 <= units <= LIMIT_UNITS_MAX:
             rule = f"must be a number from 0 to {LIMIT_UNITS_MAX:,}"
             raise about(f"limit {self.name}", InvalidRequest.of(method, units, rule))

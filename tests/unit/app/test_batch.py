@@ -3,6 +3,8 @@
 import pickle
 from dataclasses import dataclass
 
+import numpy as np
+import pydantic
 import pytest
 import trio
 
@@ -146,6 +148,27 @@ def test_a_returned_exception_concerns_only_its_item(app, broker, calls):
     broker.run_until_done()
     assert states(handles) == ["completed", "dead", "dead", "dead", "dead"]
     assert calls[1:] == [["retry"]]
+
+
+class Response(pydantic.BaseModel):
+    """An SDK's response, which is iterable but is not a list of results."""
+
+    data: list[int] = []
+
+
+@pytest.mark.parametrize(
+    ("returned", "state"), [(4, "dead"), ("done", "dead"), ({}, "dead"), (Response(), "dead"), (np.eye(4), "completed")]
+)
+def test_the_return_type_never_repeats_the_call(app, broker, calls, returned, state):
+    @app.batch_task(size=4, retry=TWICE)
+    def embed(numbers: list[int]) -> list[list[float]]:
+        calls.append(numbers)
+        return returned
+
+    handles = submit(embed, range(4))
+    broker.run(app)
+    broker.run_until_done()
+    assert (states(handles), calls) == ([state] * 4, [[0, 1, 2, 3]])
 
 
 def test_an_invalid_payload_is_not_passed_to_the_function(app, broker, calls):

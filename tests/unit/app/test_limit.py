@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 
 import anyio
+import numpy as np
 import pytest
 import trio
 
@@ -135,6 +136,17 @@ def test_pause_stops_other_tasks_and_doubles_for_its_own(runtime):
     assert list(zip(order[1:], starts.gaps, strict=True)) == [
         ("unlucky", 10), ("other", 10), ("unlucky", 10), ("unlucky", 40)
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(("units", "charged"), [(np.int64(90), 90), (None, 10), ("90", 10), (-1, 10), (np.ones(2), 10)])
+def test_reporting_usage_never_fails_a_paid_call(units, charged):
+    app = App()
+    tokens = app.limit("tokens", quota="1000/d")
+    job = declare(app, "def", lambda _: tokens.used(units), limits=[tokens.cost(10)], retry=Retry(max_attempts=1))
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit().result()
+        assert app.client.limits()[0].used == charged
 
 
 @pytest.mark.parametrize("units", [10, 300])

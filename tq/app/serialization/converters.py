@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, json_type_name, short_repr, with_article
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
-from tq.app.serialization.numpy_scalars import from_numpy
+from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.pydantic_models import iter_dumps, load_model
 from tq.app.serialization.roundtrip import find_difference
 
@@ -225,7 +225,8 @@ class SequenceConverter(Converter):
         self._item = item
 
     def to_json(self, value: Any) -> Any:
-        _check_instance(value, self._accepted, self._name)
+        if not isinstance(value, self._accepted):
+            value = _array_as_list(value, self._accepted, self._name)
         return self._convert_items(self._item.to_json, value)
 
     def from_json(self, data: Any) -> Any:
@@ -275,7 +276,8 @@ class TupleConverter(Converter):
         self._parts = converters
 
     def to_json(self, value: Any) -> Any:
-        _check_instance(value, self._accepted, self._name)
+        if not isinstance(value, self._accepted):
+            value = _array_as_list(value, self._accepted, self._name)
         return self._convert_items([converter.to_json for converter in self._parts], value)
 
     def from_json(self, data: Any) -> Any:
@@ -517,6 +519,13 @@ def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
 def _check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
     if not isinstance(value, cls):
         raise ConversionError(f"must be {name}, not {with_article(value.__class__)} ({short_repr(value)})")
+
+
+def _array_as_list(value: Any, accepted: tuple[type, ...], name: str) -> Any:
+    """Convert a NumPy array where a list is accepted. Raises ``ConversionError`` for any other value."""
+    converted = from_array(value) if issubclass(list, accepted) else value
+    _check_instance(converted, accepted, name)
+    return converted
 
 
 def _check_json_type(data: Any, cls: type, name: str) -> None:

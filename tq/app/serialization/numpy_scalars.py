@@ -1,4 +1,4 @@
-"""Converts NumPy's scalars, most of which do not inherit from Python's, without importing NumPy."""
+"""Converts NumPy's arrays and scalars, most of which do not inherit from Python's, without importing NumPy."""
 
 from __future__ import annotations
 
@@ -22,3 +22,9 @@ def from_numpy(value: Any) -> Any:
             return float(value)
         case _:
             return value
+
+
+def from_array(value: Any) -> Any:
+    """Return a NumPy array of numbers or booleans as a list, which may be nested. Return any other value unchanged."""
+    is_array = issubclass(type(value), getattr(sys.modules.get("numpy"), "ndarray", ()))
+    return value.tolist() if is_array and value.ndim and value.dtype.kind in "biuf" else value

@@ -15,7 +15,7 @@ import attrs
 
 from tq.app.serialization.error_text import format_location, short_repr, with_article
 from tq.app.serialization.json_values import Problem
-from tq.app.serialization.numpy_scalars import from_numpy
+from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.pydantic_models import is_model, model_contents
 
 _MISSING: Final = object()
@@ -46,6 +46,8 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         is_same = set(map(_comparison_key, original)) == set(map(_comparison_key, restored))
         return None if is_same else _describe_change(original, restored)
     if restored.__class__ is not cls:
+        if (items := from_array(original)) is not original:
+            return find_difference(items, restored)
         original = from_numpy(original)
         # An equal string or number may change its class, as when a `str` subclass comes back as a plain `str`.
         is_scalar = isinstance(original, (str, int, float)) and not isinstance(original, enum.Enum)

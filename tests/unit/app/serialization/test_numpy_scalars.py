@@ -21,6 +21,11 @@ class Score:
     is_spam: bool = False
 
 
+@dataclasses.dataclass
+class Embedded:
+    vector: list[float]
+
+
 class Pair(NamedTuple):
     left: int
 
@@ -45,6 +50,11 @@ class Model(pydantic.BaseModel):
         (int | Score, np.int64(3), 3),
         (Literal[1, 2], np.int64(2), 2),
         (list[float], [np.float16(0.5), 1.5], [0.5, 1.5]),
+        (list[float], np.array([0.5, 1.5], np.float32), [0.5, 1.5]),
+        (list[list[int]], np.eye(2, dtype=np.int8), [[1, 0], [0, 1]]),
+        (list[float] | str, np.ones(1), [1.0]),
+        (tuple[float, float], np.ones(2), (1.0, 1.0)),
+        (Embedded, Embedded(np.ones(2)), Embedded([1.0, 1.0])),
         (set[int], {np.int32(1)}, {1}),
         (set[float], {np.float64(0.5)}, {0.5}),
         (dict[int, bool], {np.int64(1): np.False_}, {1: False}),
@@ -65,6 +75,9 @@ def test_scalar_arrives_as_the_python_value(hint, value, expected):
     ("hint", "value", "reason"),
     [
         (int, np.float32(1), "NumPy float32"),
+        (list[int], np.ones(1), "must be int"),
+        (list[int], np.ones(1, "timedelta64[ns]"), "NumPy ndarray"),
+        (list[float], np.array([np.nan]), "nan"),
         (bool, np.int64(1), "NumPy int64"),
         (str, np.True_, "NumPy bool"),
         (int, np.timedelta64(1, "ns"), "NumPy timedelta64"),

@@ -1,0 +1,17 @@
+"""Parses the HTTP header ``Retry-After``."""
+
+from __future__ import annotations
+
+import datetime
+
+
+def parse_retry_after(text: str) -> float:
+    """Return the seconds that a number or an HTTP date asks to wait, which may be negative. Raises ValueError."""
+    try:
+        return float(text)
+    except ValueError:
+        from email.utils import parsedate_to_datetime  # This is slow to import, and dates are rare.
+
+        moment = parsedate_to_datetime(text)
+    # The date comes from another system, so it is compared with the real time, even in a test with virtual time.
+    return (moment.replace(tzinfo=moment.tzinfo or datetime.UTC) - datetime.datetime.now(datetime.UTC)).total_seconds()
