@@ -7,6 +7,7 @@ PEERS := $(VENV)/peers
 DOCS := $(VENV)/docs
 INSTALLED := $(VENV)/.installed
 INSTALLED_TQ := $(VENV)/.installed-tq
+INSTALLED_SDKS := $(VENV)/.installed-sdks
 MINUTES ?= 10
 NODES ?= 1
 SEED ?=
@@ -54,6 +55,10 @@ $(INSTALLED): pyproject.toml | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@ $(INSTALLED_TQ)
 
+$(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTALLED)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
 demo: $(INSTALLED_TQ)  ## index the standard library on three brokers while a worker and the leader are killed
 	$(BIN)/python -m cluster.demo
 
@@ -69,7 +74,7 @@ cluster-down: $(INSTALLED_TQ)  ## stop the three nodes
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
 	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
 
-test-slow: $(INSTALLED)  ## run all other tests: slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
+test-slow: $(INSTALLED) $(INSTALLED_SDKS)  ## run all other tests: slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
 	$(PYTEST) --numprocesses=2 -m '$(SLOW_MARKERS)' $(FAST_TESTS) $(FAILOVER_TEST)
 	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) $(RETRY_FAILED)
 

@@ -9,6 +9,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+from tests.support.programs import require_sdks
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guides" / "testing.md"
 SHOP = ROOT / "docs" / "examples" / "shop"
@@ -37,6 +39,7 @@ def test_durable_execution_example_passes() -> None:
 
 
 def test_rate_limit_example_passes() -> None:
+    require_sdks()
     done = run_pytest(DOCUMENTS)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from importlib.util import find_spec
 
 import pytest
 
@@ -20,3 +21,9 @@ def program(*names: str) -> str:
             pytest.fail(f"{message}. In CI, `.ci/run` must install every program that tests need.")
         pytest.skip(message)
     return path
+
+
+def require_sdks() -> None:
+    """Skip the test unless the language model SDKs are installed. In CI, fail it instead."""
+    if not all(map(find_spec, ("anthropic", "openai"))):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("run `make test-slow` to install openai and anthropic")

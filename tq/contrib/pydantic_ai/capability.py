@@ -62,7 +62,8 @@ class Steps(BaseDurabilityCapability[Any]):
                 that a deploy may change.
             limits: The limits from ``App.limit`` to charge for each model request. The functions in ``cost`` and
                 ``per`` can take ``ctx``, the ``RunContext``, and ``messages``, the request's messages. To call
-                ``Limit.used`` or raise ``Snooze(pause=...)``, override ``request`` in a ``WrapperModel``.
+                ``Limit.used`` or raise ``Snooze(pause=...)``, override both ``request`` and ``request_stream`` in a
+                ``WrapperModel``.
 
         Raises:
             InvalidRequest: ``limits`` is invalid.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from documents.provider import BadRequest, Provider, TooManyRequests
+import openai
+
+from documents.vectors import save_vectors
 from tq import App, Fatal, Priority, RemoteError, Snooze, TaskHandle, group, step
 
 app = App()
-llm = Provider()  # allows 600 requests and 200,000 tokens per minute
+llm = openai.OpenAI(max_retries=0)  # allows 600 requests and 200,000 tokens per minute
 
 requests = app.limit("llm.requests", rate="570/m")  # 95% of the provider's limits
 tokens = app.limit("llm.tokens", rate="190000/m")
@@ -18,29 +20,31 @@ daily = app.limit("tenant.daily", quota="100/d")
 @step(limits=[requests, tokens.cost(lambda text: len(text) / 4 + 200)])
 def summarize(text: str) -> str:
     try:
-        reply = llm.complete(text)
-    except TooManyRequests as error:
-        raise Snooze(error.retry_after, pause=requests) from error
-    tokens.used(reply.total_tokens)
-    return reply.text
+        reply = llm.chat.completions.create(
+            model="gpt-6.1-sol", messages=[{"role": "user", "content": f"Summarize: {text}"}]
+        )
+    except openai.RateLimitError as error:
+        raise Snooze(error.response.headers.get("retry-after"), pause=requests) from error
+    tokens.used(reply.usage.total_tokens if reply.usage else None)
+    return reply.choices[0].message.content or ""
 
 
 @app.batch_task(size=64, wait=2, limits=[requests, tokens.cost(lambda item: len(item) / 4)])
-def embed(texts: list[str]) -> list[list[float] | Exception]:
+def embed(texts: list[str]) -> list[str]:
     try:
-        reply = llm.embed(texts)
-    except TooManyRequests as error:
-        raise Snooze(error.retry_after, pause=requests) from error
-    except BadRequest as error:
+        reply = llm.embeddings.create(model="text-embedding-3-small", input=texts)
+    except openai.RateLimitError as error:
+        raise Snooze(error.response.headers.get("retry-after"), pause=requests) from error
+    except openai.BadRequestError as error:
         raise Fatal(str(error)) from error
-    tokens.used(reply.total_tokens)
-    return [Fatal("the provider rejected this text") if vector is None else vector for vector in reply.vectors]
+    tokens.used(reply.usage.total_tokens)
+    return save_vectors(texts, [item.embedding for item in reply.data])
 
 
 @dataclass
 class Indexed:
     summary: str
-    vectors: list[list[float] | None]  # None stands for a chunk that failed.
+    vector_keys: list[str | None]  # None stands for a chunk that failed.
 
 
 @app.durable_task(
@@ -48,7 +52,7 @@ class Indexed:
     fair_key=lambda tenant: tenant,
 )
 def index(tenant: str, text: str, is_paid: bool) -> Indexed:
-    summary = summarize(text)
+    summary = summarize(text[:100_000])  # The model's context is limited.
     embed_chunk = embed.options(priority=priority_of(is_paid), fair_key=tenant)  # child tasks inherit no options
     results = group((embed_chunk.task(chunk) for chunk in text.split("\n\n")), failed="keep").result()
     return Indexed(summary, [None if isinstance(result, RemoteError) else result for result in results])
