@@ -235,8 +235,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/retries.py",
-                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)\n",
-                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)\n"
+                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason, has_verdict=True)\n",
+                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason, has_verdict=True)\n"
                 "        from tq.statemachine.tasks.retention import purge_task\n"
                 "\n"
                 "        purge_task(ctx, task)\n",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -161,3 +163,9 @@ def test_group_of_keyed_promises_needs_the_format_that_compares_their_order() ->
     for member, expected in ((id_of(2), [3, 5]), (b"prom" + bytes(12), [6, 6])):
         groups = [[id_of(1), "group", None, [member], []]]
         assert [c.SubmitGroups([], groups).format, c.SubmitScoped([], True, ["*"], groups).format] == expected
+
+
+def test_format_is_checked_without_assertions() -> None:
+    program = "from tq.statemachine.format_version import check_format; check_format(99, 5)"
+    result = subprocess.run([sys.executable, "-O", "-B", "-c", program], capture_output=True, text=True, check=False)
+    assert "UnsupportedFormat" in result.stderr

@@ -187,7 +187,8 @@ class Router:
     def leader_id(self) -> str:
         """The leader's ID. Use this only when there is a leader."""
         leader = self._node.leader_id
-        assert leader is not None, "the leader is unknown"
+        if leader is None:
+            raise AssertionError("the leader is unknown")
         return leader
 
     @property

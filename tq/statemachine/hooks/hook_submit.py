@@ -20,7 +20,8 @@ BACKOFF_MS: Final = 10 * limits.SECOND_MS
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Submit the hook ``id``. If that is impossible now, schedule it again under a new ID."""
     row = ctx.txn.get(Table.KEYS, keys.pending_hook(id))
-    assert row is not None, f"hook {id.hex()} has a timer but is missing from the store"
+    if row is None:
+        raise AssertionError(f"hook {id.hex()} has a timer but is missing from the store")
     ctx.txn.delete(Table.KEYS, keys.pending_hook(id))
     watched_id, template = row[: limits.ID_BYTES], row[limits.ID_BYTES :]
     if template == notices.UNDECIDED:

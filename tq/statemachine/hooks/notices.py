@@ -30,7 +30,8 @@ def find_template(ctx: ApplyContext, task: Task) -> bytes | None:
 def read_template(ctx: ApplyContext, id: bytes) -> bytes | None:
     """Return the encoded notice that a task's spec asks for, or None."""
     raw = ctx.txn.get(Table.SPECS, id)
-    assert raw is not None, f"task {id.hex()} has no spec"
+    if raw is None:
+        raise AssertionError(f"task {id.hex()} has no spec")
     if len(raw) > _FREE_SPEC_BYTES_MAX:
         ctx.read_bytes += len(raw)
     elif _ENCODED_HEADER not in raw:  # This is much faster than parsing.

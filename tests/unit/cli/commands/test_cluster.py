@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -271,3 +272,14 @@ def test_wait_ready_rejects_more_nodes_than_exist() -> None:
 
 def test_cluster_status_has_an_alias() -> None:
     assert run(FakeClient(), "cluster", "status").stdout == run(FakeClient(), "cluster-status").stdout
+
+
+def test_status_shows_the_formats_of_the_nodes_that_report_them() -> None:
+    result = status(make_three_nodes(n1={"log_format": 7, "store_format": 2}, n2={"log_format": 7, "store_format": 1}))
+    assert re.search(r"Log format 7.*format 1 \(without.* n2.*format 2 \(with .* n1", result.stderr)
+
+
+def test_disagreement_without_a_majority_degrades_the_cluster() -> None:
+    result = status(make_three_nodes(n1={"disagreements": {"n2": 8}}, n2={"disagreements": {"n1": 8}}))
+    assert result.stderr.startswith("Degraded")
+    assert result.stderr.count("entry 8") == 2
