@@ -39,15 +39,18 @@ SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
 THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
 # 0.4.0: checked histories, signals
 FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH]
+# 0.5.0: named limits, batches, hooks, tombstones
+FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH]
+PREVIOUS = RELEASES[-1]
 
 
-def unpack(directory: Path, commit: str) -> Path:
-    """Extract a commit's ``tq`` package into ``directory``, which the caller puts first on ``PYTHONPATH``.
+def unpack(directory: Path, commit: str, path: str = "tq") -> Path:
+    """Extract a commit's ``path`` into ``directory``, which the caller puts first on ``PYTHONPATH``.
 
     Skips the test if this clone does not have the commit.
     """
-    process = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False, timeout=60)
+    process = subprocess.run(["git", "archive", commit, path], cwd=ROOT, capture_output=True, check=False, timeout=60)
     if process.returncode:
         pytest.skip(f"this clone does not have commit {commit}; run `git fetch --unshallow`: {process.stderr.decode()}")
     with tarfile.open(fileobj=BytesIO(process.stdout)) as archive:

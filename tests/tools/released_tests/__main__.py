@@ -1,0 +1,71 @@
+"""Runs a release's own tests and documentation examples, unchanged, against the current code.
+
+The current tests change together with the code, so they cannot show that a released program still works.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.integration.upgrade import released
+from tests.tools import retry
+from tests.tools.released_tests import differences, selection
+
+
+def prepare(directory: Path, commit: str) -> None:
+    """Create a checkout of the release in which only the ``tq`` package is current."""
+    released.unpack(directory, commit, ".")
+    shutil.rmtree(directory / "tq")
+    shutil.copytree(released.ROOT / "tq", directory / "tq")
+
+
+def run_tests(directory: Path, arguments: Sequence[str]) -> list[str]:
+    """Run pytest in the checkout, and return the failed tests and the files that could not be imported."""
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--cache-clear", "--continue-on-collection-errors"]
+    # A renamed name keeps working with a warning, which the release's settings would turn into an error.
+    command += ["-W", "default::DeprecationWarning", "--snapshot-warn-unused"]
+    environ = {**os.environ, "PYTHONPATH": str(directory)}
+    status = subprocess.run([*command, *arguments], cwd=directory, env=environ, check=False).returncode
+    failed = retry.read_failed(directory)
+    if status != (pytest.ExitCode.TESTS_FAILED if failed else pytest.ExitCode.OK):
+        sys.exit(f"the release's tests did not run completely: pytest exited with {status}")
+    return failed
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.released_tests", description=__doc__)
+    parser.add_argument("tests", nargs="*", help="paths or test IDs in the release; defaults to all public behaviour")
+    parser.add_argument("--release", default=released.PREVIOUS.commit, help="a commit; defaults to the last release")
+    parser.add_argument("--quick", action="store_true", help="run the subset that CI runs")
+    parser.add_argument("--processes", type=int, default=0, help="the number of pytest-xdist workers")
+    options = parser.parse_args()
+    listed = differences.listed_tests(options.release)
+    with tempfile.TemporaryDirectory(prefix="tq-released-") as name:
+        directory = Path(name)
+        prepare(directory, options.release)
+        tests = options.tests or selection.select(directory, quick=options.quick)
+        failed = run_tests(directory, [f"--numprocesses={options.processes}", "--dist=loadfile", *tests])
+        unlisted = differences.find_unlisted(failed, listed)
+        if unlisted and retry.refusal(unlisted) is None and not run_tests(directory, unlisted):
+            retry.record(unlisted)
+            unlisted = []
+    if not options.tests and not options.quick:
+        for test in differences.find_obsolete(failed, listed):
+            print(f"listed in {differences.FILE.name}, but did not fail: {test}")
+    if unlisted:
+        advice = f"Fix the code, or explain the difference in {differences.FILE.relative_to(released.ROOT)}"
+        sys.exit("\n  ".join([f"These tests of {options.release} fail against the current code. {advice}:", *unlisted]))
+    print(f"The tests of {options.release} found no unlisted difference.")
+
+
+if __name__ == "__main__":
+    main()

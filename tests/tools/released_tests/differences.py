@@ -1,0 +1,36 @@
+"""The accepted differences between a release's tests and the current code."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+
+import attrs
+from attrs import validators
+
+FILE = Path(__file__).with_name("differences.toml")
+
+
+@attrs.frozen
+class Difference:
+    kind: str = attrs.field(validator=validators.in_(("corrected result", "reworded message", "internals")))
+    reason: str = attrs.field(validator=validators.min_len(1))
+    tests: list[str]
+
+
+def listed_tests(commit: str) -> set[str]:
+    tables = tomllib.loads(FILE.read_text("utf-8")).get(commit, [])
+    return {test for table in tables for test in Difference(**table).tests}
+
+
+def find_unlisted(failed: Iterable[str], listed: set[str]) -> list[str]:
+    return sorted(test for test in failed if listed.isdisjoint(_names(test)))
+
+
+def find_obsolete(failed: Iterable[str], listed: set[str]) -> list[str]:
+    return sorted(listed.difference(*map(_names, failed)))
+
+
+def _names(test: str) -> set[str]:
+    return {test, test.partition("[")[0]}

@@ -1,0 +1,46 @@
+"""The tests of a release that describe public behaviour. Patterns use ``**`` where releases differ in layout."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+PUBLIC = (
+    "tests/unit/app",
+    "tests/unit/cli",
+    "tests/unit/client",
+    "tests/unit/contrib",
+    "tests/unit/testing",
+    "tests/unit/web",
+    "tests/unit/worker/test_*.py",
+    "tests/unit/test_config.py",
+    "tests/unit/test_errors.py",
+    "tests/repo/test_examples.py",
+    "tests/combination",
+    "tests/integration/conformance/test_clients.py",
+    "tests/integration/typing",
+    "tests/integration/celery_guide",
+    "tests/integration/cluster",
+)
+QUICK = (
+    "tests/unit/app",
+    "tests/unit/testing",
+    "tests/unit/cli/commands",
+    "tests/unit/test_config.py",
+    "tests/unit/test_errors.py",
+    "tests/integration/cluster/**/test_app.py",
+    "tests/integration/cluster/**/test_readme.py",
+)
+DEVELOPMENT_TOOLS = ("bench", "cluster_commands", "demo", "tcp_proxy", "torture", "wheel", "zones")
+"""These modules of ``tests/integration/cluster`` test the release's tools and packaging instead of tq."""
+
+
+def select(checkout: Path, *, quick: bool) -> list[str]:
+    """Return the pytest arguments that select the tests in a release's checkout."""
+    arguments = ["-m", "not slow and not hypothesis"] if quick else []
+    arguments += [f"--ignore-glob=tests/integration/cluster*/test_{name}.py" for name in DEVELOPMENT_TOOLS]
+    for pattern in QUICK if quick else PUBLIC:
+        paths = sorted(str(path.relative_to(checkout)) for path in checkout.glob(pattern))
+        if not paths:
+            print(f"the release has no {pattern}")
+        arguments += paths
+    return arguments
