@@ -224,6 +224,17 @@ def create_memory_file(name: str) -> int | None:
         return None
 
 
+def create_unnamed_file(name: str) -> int:
+    """Like ``create_memory_file``, but fall back to a deleted temporary file."""
+    descriptor = create_memory_file(name)
+    if descriptor is not None:
+        return descriptor
+    import tempfile
+
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
 @contextmanager
 def secret_as_path(secret: bytes) -> Iterator[str]:
     """Yield a path from which this process can read ``secret``, for libraries that accept only paths.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dis
 import enum
+import itertools
 import queue
 import sys
 import threading
@@ -15,7 +16,7 @@ from types import FrameType
 from typing import Final
 
 from tq.runtime.capability import Capability
-from tq.runtime.frames import caller_frame, module_of
+from tq.runtime.frames import argument_of, caller_frame, frames_from, module_of
 
 _CONDITION_WAITS: Final = (threading.Condition.wait.__code__, threading.Condition.wait_for.__code__)
 _POOL_WAITS: Final = (queue.Queue.get.__code__, queue.Queue.put.__code__, threading.Semaphore.acquire.__code__)
@@ -32,6 +33,17 @@ class LockWait(enum.Enum):
 def find_lock_wait(frame: FrameType) -> LockWait | None:
     """Return the kind of wait in which a thread is, given its innermost frame and that it is not running."""
     return _classify(frame) if LOCK_WAITS.is_available() else None
+
+
+def waits_for_thread(frame: FrameType) -> bool:
+    """Return whether a thread, given its innermost frame, is in a wait that only another thread can end."""
+    if module_of(frame) == "concurrent.futures.thread":  # An idle thread of a pool waits for its next job.
+        return LOCK_WAITS.is_available() and _called_method(frame) == "get"
+    for caller in itertools.takewhile(lambda each: module_of(each) == "threading", frames_from(frame)):
+        for wait in (threading.Condition.wait, threading.Thread.join):
+            if caller.f_code is wait.__code__:
+                return argument_of(caller, wait, "timeout") is None
+    return False
 
 
 def instruction_of(frame: FrameType) -> int:

@@ -144,7 +144,6 @@ class WorkerCore:
             handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
         )  # fmt: skip
         self.claimer = Claimer(
-            settings.concurrency,
             self.attempts,
             self.prefetch,
             self.side_channel,
@@ -158,7 +157,7 @@ class WorkerCore:
         self._reporter = OutcomeReporter(self._reports, self.attempts, self.statistics, self._next_rid, self._log_event)
         # Asks the broker whether tasks are queued while all slots are in use.
         self._backlog = self.side_channel.backlog = BacklogProbe(
-            clock, settings.queues, lambda: len(self.attempts.running) >= settings.concurrency
+            clock, settings.queues, lambda: len(self.attempts.running) >= self.attempts.slots
         )
         self.on_finished: Callable[[RunningAttempt, AttemptOutcome], None] = self.attempts.on_finished
         self._deregister_rid: int | None = None

@@ -7,10 +7,10 @@ import os
 import platform
 import sys
 import threading
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import trio
@@ -27,14 +27,15 @@ from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
+from tq.worker.lifecycle.process import EXIT_FAILED, RESTART, WorkerProcess, become_init_if_needed
+from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer
-from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.log import configure_logging, warn_missing_capability
 from tq.worker.logger import get_log, pinned_logger
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.settings import WorkerSettings
-from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
+from tq.worker.worker import CLOSE_TIMEOUT_S, STOP_TIMEOUT_S, Worker
 
 if TYPE_CHECKING:
     from tq.worker.metrics.server import MetricsServer
@@ -94,31 +95,44 @@ def main(options: WorkerOptions) -> int:
         raise ConfigError(f"invalid --log-format {options.log_format!r}. Use text or json.")
     if options.queues == []:
         raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
+    become_init_if_needed()
     configure_logging(options.log_level, options.log_format, _duplicate_stderr())
     revision.begin()  # Start looking up tq's source revision in the background, because heartbeats report it.
-    directory = os.getcwd()
+    process = WorkerProcess(options.drain_seconds)
     with pinned_logger():  # The app must not be able to reconfigure the worker's own logger.
-        with _open_metrics(options.metrics_address) as metrics:
-            if options.should_reload:
-                now_ms = RealClock().wall_ms()
-                run = partial(run_once, options, directory, now_ms, metrics)
-                # If the user's code does not load, wait until it changes and then restart.
-                code = reload.run_or_wait_for_change(run, now_ms, threading.Event().wait, RESTART)
-            else:
-                code = run_once(options, directory, metrics=metrics)
-        if code == RESTART:  # The code has changed, or the worker has reached a recycling limit.
-            _exit_or_restart(directory, code)
+        try:
+            with _open_metrics(options.metrics_address, process.roster) as metrics:
+                if options.should_reload:
+                    now_ms = RealClock().wall_ms()
+                    run = partial(run_once, options, process, now_ms, metrics)
+                    # If the user's code does not load, wait until it changes and then restart.
+                    code = reload.run_or_wait_for_change(run, now_ms, threading.Event().wait, RESTART)
+                else:
+                    code = run_once(options, process, metrics=metrics)
+        except BaseException:
+            process.prepare_exit(EXIT_FAILED)
+            if process.is_part_of_restart:  # The supervisor must take over, even if the app has started threads.
+                _arm_exit_timer(EXIT_FAILED)
+            raise
+        if code == RESTART:
+            process.end(code)
+        process.prepare_exit(code)
         _arm_exit_timer(code)  # Threads that handlers left running must not keep the process alive.
     return code
 
 
-def _open_metrics(address: str | None) -> AbstractContextManager[MetricsServer | None]:
+@contextmanager
+def _open_metrics(address: str | None, roster: Roster) -> Iterator[MetricsServer | None]:
     """Open the metrics endpoint if there is an address for it. Only then is prometheus_client imported."""
     if address is None:
-        return nullcontext()
+        yield None
+        return
     from tq.worker.metrics.endpoint import open_endpoint
 
-    return open_endpoint(address)
+    with open_endpoint(address, None if roster.listener is None else roster.listener.number) as server:
+        roster.share_listener(server.socket)
+        server.should_accept = roster.should_serve_metrics
+        yield server
 
 
 def _duplicate_stderr() -> log_setup.RawStream | None:
@@ -153,7 +167,10 @@ def default_queues(app: object | None) -> list[str]:
 
 
 def run_once(
-    options: WorkerOptions, directory: str, reload_since_ms: int | None = None, metrics: MetricsServer | None = None
+    options: WorkerOptions,
+    process: WorkerProcess,
+    reload_since_ms: int | None = None,
+    metrics: MetricsServer | None = None,
 ) -> int:
     """Load the app and run a worker. Return its exit code, or ``RESTART``.
 
@@ -199,29 +216,18 @@ def run_once(
         overrides=options.overrides,
         recycling=RecyclingLimits(options.tasks_max, options.memory_bytes_max),
         reload_since_ms=reload_since_ms,
-        exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, directory)),
+        exit_timer=partial(ExitTimer, end=process.end),
+        roster=process.roster,
+        guard=process.guard,
         metrics=metrics,
     )
     keep_app_open(loaded.app)  # A handler's own `with app:` must not close the shared connection.
+    process.guard.start()
     # The objects loaded so far live as long as the process, so the garbage collector can skip them.
     _freeze_garbage()
     # Trio normally runs ready tasks in random order, but durable tasks need the same order when they are replayed.
     with fifo_scheduling(), blame_green_patches():
         return trio.run(worker.serve)
-
-
-def _exit_or_restart(directory: str, code: int) -> NoReturn:
-    """Exit immediately with ``code``, or restart the program in ``directory`` if ``code`` is ``RESTART``.
-
-    A timer calls this when a shutdown takes too long, for example because a handler hangs. A requested restart must
-    still happen in that case.
-    """
-    if code == RESTART:
-        for stream in (sys.stdout, sys.stderr):
-            if stream is not None and not stream.closed:
-                run_with_time_limit(stream.flush)
-        reload.restart_process(directory)
-    os._exit(code)
 
 
 def keep_app_open(app: Any) -> None:

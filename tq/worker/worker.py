@@ -5,9 +5,8 @@ with code 0. Tasks that do not finish in time are returned to their queues. On a
 if it can do so immediately, and exits with code 130. If a handler still blocks the loop or ignores cancellation, the
 exit is forced.
 
-A worker whose code has changed, or whose handlers are stuck, drains in the same way. One that reaches its recycling
-limits first waits until no task is running. Unless a signal arrived, ``serve`` then returns ``RESTART``, and ``run.py``
-restarts the program in the same process.
+A worker whose code has changed drains in the same way, and ``lifecycle/restart_policy.py`` has the other reasons for a
+restart. Unless a signal arrived, ``serve`` then returns ``RESTART``, and ``run.py`` restarts the program.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ from tq.system import RealClock, RealRandom
 from tq.worker import resources
 from tq.worker.attempts.attempt import Executor, FinishCallback, RunningAttempt
 from tq.worker.attempts.completions import CompletionQueue
-from tq.worker.attempts.failure import Failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.prefetch import HOLD_MS_MAX
 from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
@@ -39,32 +37,33 @@ from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.driver import WorkerDriver
 from tq.worker.executors.coroutines import TrioExecutor
-from tq.worker.executors.interrupt import interrupt_count
 from tq.worker.executors.processes import ForkServer, ProcessExecutor
 from tq.worker.executors.recycling import (
     NO_RECYCLING,
-    PendingRecycling,
     RecyclingBudget,
     RecyclingLimits,
-    RecyclingStep,
 )
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import LoadedApp
-from tq.worker.lifecycle.blocked_threads import BlockedThreadDetector, format_stacks
+from tq.worker.lifecycle.blocked_threads import format_stacks
 from tq.worker.lifecycle.call_soon import CallSoon
 from tq.worker.lifecycle.health import WorkerHealth
+from tq.worker.lifecycle.process import EXIT_INTERRUPTED, EXIT_OK, RESTART
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
+from tq.worker.lifecycle.restarts import Restarts
+from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
-from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
+from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop, describe_blocker
+from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
 from tq.worker.logger import get_log
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.process_state import exits, forks, telemetry
 from tq.worker.process_state.restore import WorkerProcessState
 from tq.worker.process_state.thread_contexts import isolate_new_threads
 from tq.worker.process_state.usage import UsageReporter, rss_bytes
-from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, send_final_messages
+from tq.worker.session.backlog import has_ready_tasks
+from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, request_without_loop
 from tq.worker.session.registration import validate_settings
 from tq.worker.settings import WorkerSettings
 
@@ -72,9 +71,6 @@ if TYPE_CHECKING:
     from tq.worker.executors.asyncio_loop import AsyncioExecutor
     from tq.worker.metrics.server import MetricsServer
 
-EXIT_OK: Final = 0
-EXIT_INTERRUPTED: Final = 130
-RESTART: Final = -1  # Not an exit code. It asks the caller to run the program again.
 STOP_TIMEOUT_S: Final = 2.0  # How long stopped handlers may delay the exit.
 CLOSE_TIMEOUT_S: Final = 10.0  # For closing resources.
 PREFETCH_STUCK_MS: Final = 5 * HOLD_MS_MAX  # Prefetched tasks that wait this long mean that the loop is blocked.
@@ -96,6 +92,8 @@ class Worker:
         reload_since_ms: int | None = None,
         exit_timer: Callable[[float], ExitTimer] = ExitTimer,
         metrics: MetricsServer | None = None,
+        roster: Roster | None = None,
+        guard: SubprocessGuard | None = None,
     ) -> None:
         """Validate the app and the settings.
 
@@ -132,15 +130,8 @@ class Worker:
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = CallSoon()
-        self._watchdog = Watchdog(
-            self._clock,
-            self._run_periodic_checks,
-            self._wake_heartbeats,
-            self._force_exit,
-            settings.blocked_ms_max,
-            self._restart_blocked,
-        )
-        # The next six attributes are set while the worker starts. ``_core`` is the state machine that decides what the
+        self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
+        # The next attributes are set while the worker starts. ``_core`` is the state machine that decides what the
         # worker does, and ``_driver`` performs its I/O.
         self._core: WorkerCore | None = None
         self._driver: WorkerDriver | None = None
@@ -148,12 +139,11 @@ class Worker:
         self._completion_queues: list[CompletionQueue] = []
         self._heartbeats: HeartbeatThread | None = None
         self._processes: ProcessExecutor | None = None
-        self._signals = ShutdownSignals(self._on_signal, self._on_second_signal)
+        self._restarts: Restarts | None = None
+        self._signals = ShutdownSignals(self.shut_down, self._on_second_signal)
         self._process_state = WorkerProcessState()
-        self._stuck_slots = StuckSlotDetector(settings.concurrency, self._clock)
-        self._blocked_threads = BlockedThreadDetector(self._clock)
-        self._notify_middleware = create_failure_notifier(loaded.middleware)
-        self._pending_recycling: PendingRecycling | None = None  # Set once a recycling limit is reached.
+        self._roster = roster or Roster()
+        self._guard = guard
 
     @property
     def _fork_server(self) -> ForkServer | None:
@@ -202,13 +192,19 @@ class Worker:
         """The code for a normal or forced exit. A shutdown signal cancels a pending restart."""
         return EXIT_OK if self._planned_exit_code == RESTART and self._is_signalled else self._planned_exit_code
 
+    @property
+    def is_restarting(self) -> bool:
+        return self._exit_code == RESTART
+
     # ---- signals, the watchdog and heartbeats ---------------------------------------------------------
 
-    def _on_signal(self) -> None:
-        """Start a graceful shutdown on the first signal.
+    def shut_down(self) -> None:
+        """Start a graceful shutdown on the first signal, or together with the worker's other processes.
 
         The watchdog is notified too, so that it can force an exit if the event loop is blocked.
         """
+        if self._is_signalled:
+            return
         self._is_signalled = True
         self._watchdog.drain(self._settings.drain_ms)
         self._call_soon(self._drain)
@@ -258,9 +254,10 @@ class Worker:
         if self._signals.is_overridden:
             self._call_soon(self._reinstall_signals)
         self._release_stuck_prefetched()
-        self._restart_if_stuck()
-        if self._pending_recycling is not None:
-            self._call_soon(self._continue_recycling)
+        if self._roster.is_orphaned:
+            self._on_second_signal()
+        elif self._restarts is not None:
+            self._restarts.poll(self._watchdog.loops)
         return self._core is not None and any(
             attempt.handler.is_async for attempt in list(self._core.attempts.running.values())
         )
@@ -279,53 +276,18 @@ class Worker:
                 for item in items:
                     attempts.forget_lease(item.fence)
 
-    def _restart_if_stuck(self) -> None:
-        """Restart the worker if an interrupt has left threads blocked, or if no slot's handler will ever stop.
+    def has_queued_tasks(self) -> bool:
+        """Ask a broker, without the event loop, whether tasks are ready in this worker's queues."""
+        try:
+            (reply,) = request_without_loop(self._access, self._client_name, [m.Queues(1)], STOP_TIMEOUT_S / 2)
+        except ConnectionLost:  # The worker could not claim them either.
+            return False
+        return isinstance(reply, m.QueuesReply) and has_ready_tasks(reply, self._settings.queues)
 
-        The drain before a restart ends as soon as only such handlers are left.
-        """
-        core = self._core
-        if core is None:
-            return
-        running = list(core.attempts.running.values())
-        if self._stuck_slots.poll(running):
-            self._call_soon(lambda: self._restart("all slots are occupied by handlers that did not stop"))
-        is_damaged = self._blocked_threads.poll(running, interrupt_count())
-        blocked = self._blocked_threads.blocked
-        if is_damaged and core.state is WorkerState.RUNNING and self._planned_exit_code != RESTART:
-            self._restart_damaged([thread.id for thread in blocked])
-        if self._planned_exit_code == RESTART and running:
-            blocked_attempts = {thread.attempt for thread in blocked}
-            if all(attempt.is_abandoned or attempt in blocked_attempts for attempt in running):
-                self._call_soon(self._end_drain)
-
-    def _restart_damaged(self, thread_ids: list[int]) -> None:
-        """Log the stacks of the threads that an interrupt has left blocked, and restart the worker."""
-        reason = "tasks are blocked on a lock or pool that an interrupted task may have broken"
-        hint = 'run tasks that can time out or be cancelled with executor="process"'
-        # If the waits have ended with errors, their tracebacks are already in the log.
-        stacks = {"exception": format_stacks(thread_ids)} if thread_ids else {}
-        run_with_time_limit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, **stacks))
-        if self._watchdog.loops[0].thread_id in thread_ids:
-            self.restart_now(reason)
-        else:
-            self._plan_restart()
-            self._watchdog.drain(
-                self._settings.drain_ms
-            )  # The event loop may need the same lock before it has drained.
-            self._call_soon(lambda: self._restart(reason))
-
-    def _end_drain(self) -> None:
-        """Release the running tasks without waiting for the rest of the drain period."""
-        assert self._core is not None and self._driver is not None  # noqa: PT018
-        self._core.end_drain()
+    def wake(self) -> None:
+        """Make the driver act on changes to the core."""
+        assert self._driver is not None
         self._driver.wake()
-
-    def _on_failure(self, failure: Failure) -> None:
-        """Pass a failed attempt to the detector of blocked threads, and to the error-reporting middleware."""
-        self._blocked_threads.on_failure(failure.context)
-        if self._notify_middleware is not None:
-            self._notify_middleware(failure)
 
     def _reinstall_signals(self) -> None:
         """Restore the worker's shutdown signal handlers if a task has replaced them with its own."""
@@ -343,15 +305,15 @@ class Worker:
             reason: The cause, for the log and for the culprit's error.
             culprit_id: The task that caused the restart. Its attempt fails, so that it cannot cause restarts forever.
         """
-        self._plan_restart()
-        stacks = format_stacks(loop.thread_id for loop in self._watchdog.loops)
-        run_with_time_limit(lambda: self._log.error("worker restarting immediately", reason=reason, exception=stacks))
-        self._exit_without_loop(culprit_id, build_failure("WorkerRestarted", f"the worker restarted: {reason}", stacks))
-
-    def _restart_blocked(self, loop: WatchedLoop) -> None:
-        """Restart the worker, because an event loop has been blocked for longer than ``--max-blocked``."""
-        reason = f"{loop.describe_blocking()}, which is the limit set by --max-blocked"
-        self.restart_now(reason, culprit_id=describe_blocker(loop.thread_id).get("id"))
+        stacks = ""
+        try:
+            self._plan_restart()
+            stacks = format_stacks(loop.thread_id for loop in self._watchdog.loops)
+            event = "worker restarting immediately"
+            run_with_time_limit(lambda: self._log.error(event, reason=reason, exception=stacks))
+        finally:
+            failure = build_failure("WorkerRestarted", f"the worker restarted: {reason}", stacks)
+            self._exit_without_loop(culprit_id, failure)
 
     def _force_exit(self) -> None:
         """Exit because the event loop is still blocked when the time for a graceful shutdown is up."""
@@ -387,7 +349,7 @@ class Worker:
                 core.on_finished(attempt, failure)
         try:
             # The timeout is half of the time that stopping may take.
-            send_final_messages(
+            request_without_loop(
                 self._access, self._client_name, core.final_messages(on_new_connection=True), STOP_TIMEOUT_S / 2
             )
         except ConnectionLost as lost:
@@ -398,10 +360,11 @@ class Worker:
         if self._driver is not None:
             self._driver.quit()
 
-    def _restart(self, reason: str) -> None:
+    def restart(self, reason: str) -> None:
         """Drain and then restart, unless the worker is already shutting down."""
         if self._core is not None and self._core.state is WorkerState.RUNNING:
             self._plan_restart()
+            self._watchdog.drain(self._settings.drain_ms)
             self._log.info("worker restarting after drain", reason=reason)
             self._drain()
 
@@ -496,7 +459,7 @@ class Worker:
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
         core.on_heartbeats_unavailable()  # The heartbeats have their own connection, which the broker may reject.
         self._watchdog.is_serving = True
-        core.attempts.on_failure = self._on_failure
+        core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
         if self._metrics is not None:
             self._metrics.start(WorkerHealth(core, self._watchdog), handlers.types, self._loaded.app)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
@@ -506,13 +469,16 @@ class Worker:
         # A shutdown signal may have arrived before the driver existed.
         if self._is_signalled:
             driver.drain()
+        plan = self._resource_plan
+        has_async_code = bool(plan.trio or plan.asyncio) or any(handler.is_async for handler in handlers)
+        restarts = self._restarts = Restarts(self, core, self._roster, clock, call_soon, has_async_code=has_async_code)
         # With recycling, attempts that finish in this process count toward the limit at which the worker restarts.
         budget = RecyclingBudget(self._recycling, random)
         on_finished = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
         self._done = on_finished
         async with trio.open_nursery() as nursery:
             # With ``take_successor``, a thread starts its next prefetched task without waiting for the event loop.
-            threads = ThreadExecutor(on_finished, call_soon, core.attempts.take_successor)
+            threads = ThreadExecutor(restarts.watch_failures(on_finished), call_soon, core.attempts.take_successor)
             # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
             processes = self._processes = ProcessExecutor(
@@ -524,6 +490,7 @@ class Worker:
                 self._fork_server,
                 self._access,
                 self._overrides,
+                self._guard,
             )
             executors: dict[str, Executor] = {
                 "thread": threads, "process": processes, "async": TrioExecutor(on_finished, nursery),
@@ -600,7 +567,7 @@ class Worker:
         watcher: FileWatcher | None = None
         if self._reload_since_ms is not None:
             watcher = FileWatcher(
-                self._reload_since_ms, lambda path: call_soon(lambda: self._restart(f"{path} changed"))
+                self._reload_since_ms, lambda path: call_soon(lambda: self.restart(f"{path} changed"))
             )
             watcher.start()
         if self._recycling.memory_bytes_max is not None:
@@ -628,7 +595,8 @@ class Worker:
             reason = budget.count_task()
             limit_prefetch()
             if reason is not None:
-                self._recycle(reason)
+                assert self._restarts is not None
+                self._restarts.retire(reason)
 
         limit_prefetch()
         return report_and_count
@@ -639,28 +607,8 @@ class Worker:
             await trio.sleep(MEMORY_POLL_S)
             reason = budget.check_memory(rss_bytes())
             if reason is not None:
-                self._recycle(reason)
-
-    def _recycle(self, reason: str) -> None:
-        """Restart the worker as soon as that interrupts no task, because it has reached a recycling limit."""
-        if self._pending_recycling is None:
-            self._pending_recycling = PendingRecycling(reason, self._settings.drain_ms, self._clock.monotonic_ms())
-        self._continue_recycling()
-
-    def _continue_recycling(self) -> None:
-        """Pause or resume claims on the way to a restart, or restart if no task is running."""
-        core, pending = self._core, self._pending_recycling
-        if core is None or self._driver is None or pending is None or core.state is not WorkerState.RUNNING:
-            return
-        running = core.attempts.running.values()
-        step = pending.next_step(running, self._clock.monotonic_ms())
-        if step is RecyclingStep.RESTART:
-            self._restart(pending.reason)
-        elif core.claimer.is_paused != (step is RecyclingStep.PAUSE):
-            core.claimer.is_paused = step is RecyclingStep.PAUSE
-            event = "claims paused for a restart" if core.claimer.is_paused else "restart postponed for long tasks"
-            self._log.info(event, reason=pending.reason, types=sorted({attempt.handler.type for attempt in running}))
-            self._driver.wake()
+                assert self._restarts is not None
+                self._restarts.retire(reason, is_unfit=True)
 
 
 def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:

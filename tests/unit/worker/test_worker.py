@@ -22,7 +22,7 @@ from tq.worker.attempts import tracker
 from tq.worker.context import Context
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import Handlers
-from tq.worker.lifecycle import blocked_threads, stuck_slots
+from tq.worker.lifecycle import restart_policy
 
 
 @pytest.fixture
@@ -262,7 +262,7 @@ def test_memory_limit_restarts(inside: Broker, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_stuck_slots_restart_the_worker(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stuck_slots, "STUCK_RESTART_MS", 0)
+    monkeypatch.setattr(restart_policy, "STUCK_MS", 1)
     monkeypatch.setattr(tracker, "STOP_GRACE_MS", 0)
     is_over = threading.Event()
     handlers = Handlers()
@@ -278,8 +278,8 @@ def test_lock_that_an_interrupt_left_locked_restarts_the_worker(
     inside: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other slots are free, and the drain period does not delay the restart."""
-    monkeypatch.setattr(blocked_threads, "RESTART_DELAYS_MS", (0,))
-    monkeypatch.setenv(blocked_threads.CAUSES_VARIABLE, "")
+    monkeypatch.setattr(restart_policy, "SUSPICION_MS", 1)
+    monkeypatch.setattr(restart_policy, "BLOCKED_MS_MAX", 1)
     lock, is_locked = threading.Lock(), threading.Event()
 
     def leaks(payload: bytes, ctx: Context) -> None:
@@ -309,10 +309,10 @@ def test_lock_that_an_interrupt_left_locked_restarts_the_worker(
         assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
 
 
-def test_recycling_waits_for_a_long_task_while_others_keep_running(
+def test_task_limit_is_postponed_for_a_long_task_if_no_replacement_can_start(
     inside: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.worker.executors.recycling.PAUSE_MS_MIN", 1)
+    monkeypatch.setattr(restart_policy, "PAUSE_MS_MIN", 1)
     started, go_on = threading.Event(), threading.Event()
 
     def long(payload: bytes, ctx: Context) -> None:

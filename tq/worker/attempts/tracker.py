@@ -142,7 +142,7 @@ class AttemptTracker:
         self._reports = reports
         self._statistics = statistics
         self._log_event = log_event
-        self._slots = slots
+        self.slots = slots  # Lowered while the worker's other processes use some.
         self.supports_prefetch = False  # Whether the broker supports prefetching and the UNSTARTED outcome.
         self.supports_durable = True  # Whether all brokers supported durable tasks when the worker last connected.
         # Whether a durable task has been postponed on this connection because the brokers are too old.
@@ -289,7 +289,7 @@ class AttemptTracker:
             if attempt.handler.batch is not None:
                 batch_grants.append(grant)
                 continue
-            if len(running) < self._slots:
+            if len(running) < self.slots:
                 attempt.started_ms = now_ms
                 running[fence] = attempt
                 start(attempt)
@@ -304,7 +304,7 @@ class AttemptTracker:
     def _start_batch(self, grants: list[GrantRow], now_ms: int) -> None:
         """Start one handler for these leased items, or give them back if no slot is free."""
         items = [self.leased[grant.fence] for grant in grants]
-        if len(self.running) >= self._slots:
+        if len(self.running) >= self.slots:
             for item in items:
                 self._report_unstarted(item, UNSTARTED if self.supports_prefetch else RELEASE)
             return
@@ -627,6 +627,14 @@ class AttemptTracker:
     def on_all_leases_lost(self) -> None:
         for attempt in list(self.leased.values()):
             self._on_lease_lost(attempt)
+
+    def release_running(self, attempt: RunningAttempt) -> None:
+        """Return a running task to its queue without using an attempt, and abandon its handler."""
+        attempt.is_abandoned = True
+        for item in attempt.items or [attempt]:
+            self._reports.add(OutcomeItem(item.id, item.fence, RELEASE))
+            item.is_abandoned = True
+            self._stop(item, StopReason.LOST, STOP_GRACE_MS)
 
     def stop_all(self) -> int:
         """Interrupt every running handler and queue it to be killed, because the worker is exiting. Return their

@@ -5,7 +5,7 @@ repair the application's objects. Instead, it limits the damage in three steps:
 
 1. A thread in standard library code that is known to be fragile gets a moment to leave it first.
 2. The interrupted thread releases the locks that the worker itself needs (``release_leaked_locks``).
-3. A child process is replaced. The worker restarts if later tasks are blocked (``lifecycle/blocked_threads.py``).
+3. A child process is replaced. The worker restarts if later tasks are blocked (``lifecycle/restart_policy.py``).
 
 Callers must follow three rules:
 - Interrupt at most once per attempt, and only a thread that may be in that attempt's handler.

@@ -56,6 +56,7 @@ from tq.worker.executors.forked_process import ForkedProcess
 from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import end_group, signal_group
 from tq.worker.executors.recycling import RecyclingBudget, RecyclingLimits
+from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.log import report_dropped_lines
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
@@ -194,7 +195,9 @@ class ProcessExecutor:
         fork_server: ForkServer | None = None,
         access: ConnectionOptions | None = None,
         overrides: ConnectionOverrides = NO_OVERRIDES,
+        guard: SubprocessGuard | None = None,
     ) -> None:
+        self._guard = guard or SubprocessGuard()
         self._fork_server = fork_server
         self._access = access
         self._override_variables = overrides.to_environ()
@@ -521,7 +524,13 @@ class ProcessExecutor:
         self._children.discard(child)
         child.close_pipe()
         if child.condition == ChildCondition.INTERRUPTED:
-            self._nursery.start_soon(end_group, child.process.pid)
+            self._nursery.start_soon(self._end_group, child.process.pid)
+        else:
+            self._guard.remove_group(child.process.pid)
+
+    async def _end_group(self, leader_pid: int) -> None:
+        await end_group(leader_pid)
+        self._guard.remove_group(leader_pid)
 
     def _finish(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Detach the attempt from its child process (``executor_handle``), and report its outcome to the worker."""
@@ -556,6 +565,7 @@ class ProcessExecutor:
             process, worker_end, RecyclingBudget(self._recycling, self._random), shared_memory, trio.current_time()
         )
         self._children.add(child)
+        self._guard.add_group(process.pid)
         return child
 
     def _popen(self, pipe_fd: int, shared_memory_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:

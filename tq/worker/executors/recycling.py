@@ -18,7 +18,6 @@ from tq.system import Random
 from tq.worker.attempts.attempt import RunningAttempt
 
 JITTER_DIVISOR: Final = 10
-PAUSE_MS_MIN: Final = 1_000
 
 
 @attrs.frozen
@@ -72,43 +71,3 @@ class RecyclingBudget:
 def _apply_jitter(limit: int | None, random: Random) -> int | None:
     """Lower a limit by a random amount of up to 10%, so that processes do not all restart at the same time."""
     return None if limit is None else limit - random.below(limit // JITTER_DIVISOR + 1)
-
-
-class RecyclingStep(enum.Enum):
-    """What a worker that has reached a limit does next."""
-
-    PAUSE = enum.auto()  # Claim nothing, and let the running tasks finish.
-    CONTINUE = enum.auto()  # Claim tasks as usual.
-    RESTART = enum.auto()
-
-
-class PendingRecycling:
-    """Finds a moment at which the worker can restart without interrupting a task.
-
-    The worker pauses its claims. If tasks outlast the pause, it resumes its claims until those tasks have finished, so
-    that one long task does not leave all other slots idle. Each pause is twice as long as the one before, so that a
-    worker that always has some long task restarts too.
-    """
-
-    def __init__(self, reason: str, pause_ms: int, now_ms: int) -> None:
-        self.reason = reason
-        self._pause_ms = max(pause_ms, PAUSE_MS_MIN)
-        self._pause_until_ms = now_ms + self._pause_ms
-        self._long_fences: set[int] = set()  # The attempts that outlasted the last pause.
-
-    def next_step(self, running: Collection[RunningAttempt], now_ms: int) -> RecyclingStep:
-        healthy = [attempt for attempt in running if not attempt.is_abandoned]
-        if not healthy:
-            return RecyclingStep.RESTART
-        fences = {attempt.fence for attempt in healthy}
-        if self._long_fences & fences:
-            return RecyclingStep.CONTINUE
-        if self._long_fences:
-            self._long_fences, self._pause_until_ms = set(), now_ms + self._pause_ms
-        if now_ms >= self._pause_until_ms:
-            self._pause_ms *= 2
-        # A handler that waits for another task may need this worker to claim that task.
-        elif not any(attempt.context.task_waits for attempt in healthy):
-            return RecyclingStep.PAUSE
-        self._long_fences = fences
-        return RecyclingStep.CONTINUE

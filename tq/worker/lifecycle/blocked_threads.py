@@ -1,25 +1,17 @@
-"""Detects threads that wait for a lock or pool that an interrupt has broken, so that the worker can restart.
+"""Finds the threads that may be waiting for a lock or pool that an interrupt has broken.
 
-The detector does nothing until a thread of this process has been interrupted. From then on, it looks for *orphaned*
-waits. A wait for a lock, semaphore or queue is orphaned if its thread has not run since the last poll, and no thread
-can be expected to end it. Python's locks have no owner, so any thread counts as a possible holder if both apply:
+The detector does nothing until a thread of this process has been interrupted. From then on, a thread is *blocked* if it
+waits for a lock, semaphore or queue and has not run since the last poll. Two kinds of wait are ordinary, and count only
+after ``HELD_MS_MAX``:
 
-- It runs the function that is waiting, or code that uses a name from the waiting line, such as the lock's.
-- It is not a handler that started after the wait did, that was abandoned, or whose own wait is orphaned.
+- Another thread is running the function that is waiting, so it probably holds the lock.
+- A handler waits for a queue or semaphore after a new thread has appeared, which is probably its own producer or pool.
 
-A thread that appeared between a handler's start and its wait for a queue or semaphore may also end that wait, because
-it is probably the handler's own producer or pool.
-
-A long task therefore causes no restart, and neither does a task that waits for a long task's lock. A wrong guess costs
-one restart, which uses no attempts. A task that is blocked again after a restart may simply always hang. It must
-therefore wait longer before it causes another restart, and it causes only a few.
+Python's locks have no owner, so a blocked thread may still be healthy. ``restart_policy.py`` decides what follows.
 """
 
 from __future__ import annotations
 
-import linecache
-import os
-import re
 import threading
 import traceback
 from collections.abc import Collection, Iterable, Mapping
@@ -31,24 +23,16 @@ import trio
 
 from tq import portability
 from tq.runtime.frames import thread_frames
-from tq.runtime.lock_waits import LockWait, find_lock_wait, instruction_of, is_application_frame
+from tq.runtime.lock_waits import LockWait, find_lock_wait, instruction_of, is_application_frame, waits_for_thread
 from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.context import Context
 from tq.worker.executors.threads import HandlerThread
 
 STACKS_MAX: Final = 20
 FRAMES_MAX: Final = 30  # The innermost frames of each stack.
-RESTART_DELAYS_MS: Final = (5_000, 30_000, 180_000)
-"""How long a task's wait must have been orphaned to cause a restart, by the number of restarts that it has caused."""
-HELD_MS_MAX: Final = 600_000  # After this long, a wait is orphaned even if there is a possible holder.
-FAILURES_MAX: Final = 2  # Orphaned waits that end with their own timeout, as a connection pool's do.
+HELD_MS_MAX: Final = 600_000
 WAITS_MAX: Final = 100  # Only the oldest waits are compared with the other threads.
-CAUSES_MAX: Final = 200
-CAUSES_VARIABLE: Final = "TQ_WORKER_BLOCKED_TASKS"
-"""The environment variable that lists, across restarts, the ID of each task that has caused one."""
 OWN_THREAD_PREFIX: Final = "tq-"
-_NAME: Final = re.compile(r"(?<![.\w])\w+|(?<=\.)\w+\b(?!\()")  # Methods are left out, because `get` is everywhere.
 
 Stack = dict[tuple[CodeType, int], FrameType]
 """A thread's frames by their function and current line, innermost first."""
@@ -63,37 +47,40 @@ class Position:
     since_ms: int
     is_classified: bool = False
     wait: LockWait | None = None
+    is_idle: bool = False  # Whether only another thread can wake it.
     switch_count: int | None = None  # How often the kernel had descheduled the thread, which shows whether it has run.
-    orphaned_since_ms: int | None = None
+    blocked_since_ms: int | None = None
 
 
 @attrs.frozen
 class BlockedThread:
-    """A thread whose wait is orphaned. ``attempt`` is None unless the thread runs a handler."""
+    """A blocked thread.
+
+    Attributes:
+        attempts: The attempt that the thread runs, or else the attempts that may be waiting for the thread.
+        is_deadlocked: Whether no thread is left that could end the wait.
+    """
 
     id: int
-    attempt: RunningAttempt | None
-    orphaned_ms: int
+    attempts: list[RunningAttempt]
+    blocked_ms: int
+    is_deadlocked: bool
 
 
 class BlockedThreadDetector:
-    """Call ``poll`` periodically, always from the same thread.
+    """Call ``poll`` periodically, always from the same thread. Any thread may read its result, ``blocked``."""
 
-    Attributes:
-        blocked: The threads whose waits were orphaned at the last poll.
-    """
-
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, *, has_async_code: bool = False) -> None:
+        """With ``has_async_code``, an event loop may have a background task that fills a queue."""
         self.blocked: list[BlockedThread] = []
         self._clock = clock
+        self._has_async_code = has_async_code
         self._positions: dict[int, Position] = {}
         self._helpers: dict[threading.Thread, int] = {}  # When each of the application's threads was first seen.
-        self._suspects: list[BlockedThread] = []  # The blocked threads that may cause a restart.
-        self._failure_count = 0
-        self._causes = os.environ.get(CAUSES_VARIABLE, "").split()
+        self.poll([], 0)
 
-    def poll(self, running: Collection[RunningAttempt], interrupt_count: int) -> bool:
-        """Return whether the worker should restart. ``interrupt_count`` is the number of interrupts so far."""
+    def poll(self, running: Collection[RunningAttempt], interrupt_count: int) -> None:
+        """Update ``blocked``. ``interrupt_count`` is the number of interrupts so far."""
         now_ms = self._clock.monotonic_ms()
         self._helpers = {
             thread: self._helpers.get(thread, now_ms)
@@ -101,35 +88,44 @@ class BlockedThreadDetector:
             if thread is not threading.main_thread() and not thread.name.startswith(OWN_THREAD_PREFIX)
         }
         if not interrupt_count:
-            return False
+            return
         attempts = {
             thread.ident: attempt
             for attempt in running
             if isinstance(thread := attempt.executor_handle, HandlerThread) and thread.ident is not None
         }
         self._update_positions(now_ms)
-        self.blocked = self._find_blocked(attempts, now_ms)
-        oldest = min(running, key=lambda attempt: attempt.started_ms, default=None)
-        suspects, causes = [], set()
-        for thread in self.blocked:
-            # A thread that a handler has started probably belongs to the task that has been running the longest.
-            attempt = thread.attempt or oldest
-            cause = "none" if attempt is None else attempt.context.id
-            is_own_interrupt = interrupt_count == 1 and thread.attempt is not None and thread.attempt.context.cancelled
-            restart_count = self._causes.count(cause)
-            if not is_own_interrupt and restart_count < len(RESTART_DELAYS_MS):
-                suspects.append(thread)
-                if thread.orphaned_ms >= RESTART_DELAYS_MS[restart_count]:
-                    causes.add(cause)
-        self._suspects = suspects
-        if causes:
-            os.environ[CAUSES_VARIABLE] = " ".join([*self._causes, *sorted(causes)][-CAUSES_MAX:])
-        return bool(causes) or self._failure_count >= FAILURES_MAX
+        waits_ms = self._find_blocked(attempts, now_ms)
+        if interrupt_count == 1:  # The only interrupt has not been delivered if its own thread is still waiting.
+            waits_ms = {
+                id: ms for id, ms in waits_ms.items() if not (id in attempts and attempts[id].context.cancelled)
+            }
+        threads = [thread.ident for thread in self._helpers]
+        threads += [id for id, attempt in attempts.items() if not attempt.is_abandoned]
+        has_active_thread = any(
+            id in threads and id not in waits_ms and not position.is_idle for id, position in self._positions.items()
+        )
+        self.blocked = [
+            BlockedThread(
+                id,
+                [attempts[id]] if id in attempts else self._find_dependents(id, running),
+                wait_ms,
+                not has_active_thread and not (self._has_async_code and self._positions[id].wait is LockWait.RESOURCE),
+            )
+            for id, wait_ms in waits_ms.items()
+        ]
 
-    def on_failure(self, context: Context) -> None:
-        """Count a failed attempt if its wait was orphaned at the last poll. Call this on the worker's event loop."""
-        if any(thread.attempt is not None and thread.attempt.context is context for thread in self._suspects):
-            self._failure_count += 1
+    def _find_dependents(self, thread_id: int, running: Collection[RunningAttempt]) -> list[RunningAttempt]:
+        """Return the attempts that may be waiting for a thread that runs no handler, such as a pool's."""
+
+        def may_wait(attempt: RunningAttempt) -> bool:
+            if not isinstance(thread := attempt.executor_handle, HandlerThread):
+                return attempt.handler.is_async
+            position = self._positions.get(thread.ident or 0)
+            return position is not None and position.is_idle
+
+        since_ms = self._positions[thread_id].since_ms
+        return [attempt for attempt in running if attempt.started_ms <= since_ms and may_wait(attempt)]
 
     def _update_positions(self, now_ms: int) -> None:
         """Record where each thread is, and what it waits for if it has not moved since the last poll."""
@@ -143,30 +139,31 @@ class BlockedThreadDetector:
                 position = Position(frame, instruction_of(frame), now_ms)
             elif not position.is_classified:
                 position.is_classified, position.wait = True, find_lock_wait(frame)
+                position.is_idle = waits_for_thread(frame)
                 if position.wait is not None:
                     position.switch_count = _count_switches(native_ids.get(id))
             elif position.wait is not None and position.switch_count != _count_switches(native_ids.get(id)):
                 position = Position(frame, instruction_of(frame), now_ms)  # It is in a loop that keeps taking the lock.
             self._positions[id] = position
 
-    def _find_blocked(self, attempts: Mapping[int, RunningAttempt], now_ms: int) -> list[BlockedThread]:
-        """Return the threads whose waits are orphaned. ``attempts`` has the attempt of each handler's thread."""
+    def _find_blocked(self, attempts: Mapping[int, RunningAttempt], now_ms: int) -> dict[int, int]:
+        """Return for how long each blocked thread has waited. ``attempts`` has the attempt of each handler's thread."""
         positions = self._positions
         waiting = [
             id for id, at in positions.items() if at.wait is LockWait.MUTEX or (at.wait is not None and id in attempts)
         ]
         waiting = sorted(waiting, key=lambda id: positions[id].since_ms)[:WAITS_MAX]
-        orphans = {id: application_stack(id, positions[id].frame) for id in waiting}
+        unexplained = {id: application_stack(id, positions[id].frame) for id in waiting}
         holders = [id for id, at in positions.items() if at.wait is None]
         helpers = {thread.ident: seen_ms for thread, seen_ms in self._helpers.items()}
-        while orphans and holders:
+        while unexplained and holders:
             holder = holders.pop()
             attempt = attempts.get(holder)
             if attempt is not None and attempt.is_abandoned:
                 continue
             holder_stack = application_stack(holder, positions[holder].frame)
             seen_ms = helpers.get(holder)
-            for id, stack in list(orphans.items()):
+            for id, stack in list(unexplained.items()):
                 since_ms = positions[id].since_ms
                 is_older = attempt is None or attempt.started_ms <= since_ms
                 is_own_helper = (
@@ -175,16 +172,16 @@ class BlockedThreadDetector:
                     and attempts[id].started_ms < seen_ms <= since_ms
                 )
                 if now_ms - since_ms < HELD_MS_MAX and (is_own_helper or (is_older and _may_hold(holder_stack, stack))):
-                    del orphans[id]
-                    positions[id].orphaned_since_ms = None
+                    del unexplained[id]
+                    positions[id].blocked_since_ms = None
                     holders.append(id)  # It will continue, and may hold another lock.
-        blocked = []
-        for id in orphans:
+        waits_ms = {}
+        for id in unexplained:
             position = positions[id]
-            if position.orphaned_since_ms is None:
-                position.orphaned_since_ms = now_ms
-            blocked.append(BlockedThread(id, attempts.get(id), now_ms - position.orphaned_since_ms))
-        return blocked
+            if position.blocked_since_ms is None:
+                position.blocked_since_ms = now_ms
+            waits_ms[id] = now_ms - position.blocked_since_ms
+        return waits_ms
 
 
 def application_stack(thread_id: int, innermost: FrameType) -> Stack:
@@ -199,24 +196,9 @@ def application_stack(thread_id: int, innermost: FrameType) -> Stack:
 
 
 def _may_hold(holder: Stack, waiter: Stack) -> bool:
-    """Return whether a thread runs the function in which another one is waiting, or names the same lock."""
-    waiting_line = next(iter(waiter), None)
-    # A line at which both threads are belongs to a decorator or middleware, and shows nothing.
-    common = (holder.keys() & waiter.keys()) - {waiting_line}
-    used: set[str] = set()
-    for code, _line in holder.keys() - common:
-        if waiting_line is not None and code is waiting_line[0]:
-            return True
-        used.update(code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars)
-    used -= {"self", "cls"}
-    for code, line in waiter.keys() - common:
-        names = _NAME.findall(linecache.getline(code.co_filename, line or 0))
-        # An earlier line may have taken the lock from a table, as in `lock = locks[key]`.
-        module = waiter[code, line].f_globals
-        names += [name for name in code.co_names if issubclass(type(module.get(name)), dict)]
-        if not used.isdisjoint(names):
-            return True
-    return False
+    """Return whether a thread runs the function in which another one is waiting."""
+    waiting_code = next((code for code, _line in waiter), None)
+    return any(code is waiting_code for code, _line in holder)
 
 
 def _count_switches(native_id: int | None) -> int | None:

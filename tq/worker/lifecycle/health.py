@@ -9,7 +9,7 @@ from __future__ import annotations
 import attrs
 
 from tq.worker.core import WorkerCore, WorkerState
-from tq.worker.lifecycle.watchdog import Watchdog
+from tq.worker.lifecycle.watchdog import BLOCKED_UNHEALTHY_MS, Watchdog
 
 
 @attrs.frozen
@@ -21,14 +21,16 @@ class WorkerHealth:
 
     def find_liveness_problem(self) -> str | None:
         """Return why the worker needs a restart, or None if it does not."""
-        loop = self.watchdog.unhealthy_loop
-        return None if loop is None else loop.describe_blocking()
+        for loop in self.watchdog.loops:
+            if loop.stalled_ms >= BLOCKED_UNHEALTHY_MS and not loop.is_tolerated:
+                return loop.describe_blocking()
+        return None
 
     def find_readiness_problem(self) -> str | None:
         """Return why the worker cannot take new tasks, or None if it can. A worker that is merely busy is ready."""
         core = self.core
-        if (problem := self.find_liveness_problem()) is not None:
-            return problem
+        if (loop := self.watchdog.unhealthy_loop) is not None:
+            return loop.describe_blocking()
         if core.state is not WorkerState.RUNNING:
             return "the worker is shutting down"
         if not core.is_online:

@@ -202,10 +202,14 @@ HAS_REGISTERED_VARIABLE: Final = "TQ_WORKER_LET_IN"
 """The environment variable that tells a restarted worker that the brokers accepted it before the restart."""
 
 
-def restart_process(directory: str) -> NoReturn:
+def original_command() -> list[str]:
+    return [sys.executable, *sys.orig_argv[1:]]
+
+
+def restart_process(directory: str, environ: dict[str, str]) -> NoReturn:
     """Replace this process with a new run of its original command line, in its original directory.
 
     A signal that arrives meanwhile has its default effect, which is safe because no task has been claimed yet.
     """
     os.chdir(directory)
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    os.execve(sys.executable, original_command(), environ)

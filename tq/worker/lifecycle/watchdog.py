@@ -5,8 +5,10 @@ stalls claims, reports and the response to SIGTERM. Nothing on the loop can dete
 loop. The longer a ping stays unanswered, the stronger the reaction:
 
 - After ``BLOCKED_WARNING_MS``, the log shows the responsible task and line, from the stack of the loop's thread.
-- After ``BLOCKED_UNHEALTHY_MS``, the liveness check fails and heartbeats report the loop.
-- After ``--max-blocked``, the worker restarts.
+- After ``BLOCKED_UNHEALTHY_MS``, the readiness check fails and heartbeats report the loop.
+
+A loop answers only after it has run every task that was ready, so many short blocking calls can add up. Liveness and
+restarts (``restarts.py``) therefore depend on ``stalled_ms``, which starts again when the loop reaches another task.
 
 Time in which the watchdog itself could not run does not count, because a paused process is not a blocked loop. Neither
 does time in which a loop advances through the worker's own code, which is slow while many threads compete for the GIL.
@@ -20,6 +22,7 @@ from __future__ import annotations
 import threading
 import traceback
 from collections.abc import Callable
+from inspect import CO_COROUTINE
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Final
@@ -61,6 +64,14 @@ class WatchedLoop:
     is_pinged: bool = False  # Whether a ping is unanswered.
     blocked_ms: int = 0  # For how long the latest ping has been unanswered. Only the watchdog thread changes it.
     position: tuple[FrameType, int] | None = None  # The frame and instruction at the last poll without an answer.
+    turn: tuple[FrameType, Context | None] | None = None  # The coroutine and attempt that the loop last ran.
+    earlier_turns_ms: int = 0  # The part of ``blocked_ms`` that passed before that turn.
+    is_tolerated: bool = False  # Whether the restart policy lets the current task block the loop.
+
+    @property
+    def stalled_ms(self) -> int:
+        """The time for which the loop has made no progress."""
+        return self.blocked_ms - self.earlier_turns_ms
 
     def pong(self) -> None:
         """Answer the watchdog's ping. This runs on the watched loop, which proves that the loop is not blocked."""
@@ -83,8 +94,6 @@ class Watchdog(threading.Thread):
         is_busy: Callable[[], bool],
         on_status_change: Callable[[], None],
         on_blocked_after_drain: Callable[[], None],
-        blocked_ms_max: int = 0,
-        on_blocked_too_long: Callable[[WatchedLoop], None] = lambda _loop: None,
     ) -> None:
         """Create the thread, on which all callbacks run.
 
@@ -92,7 +101,6 @@ class Watchdog(threading.Thread):
             is_busy: Called on every poll. Returns whether coroutines are running.
             on_status_change: Called when a drain starts, and when a loop becomes or stops being unhealthy.
             on_blocked_after_drain: Called if the worker's loop is blocked after the drain period.
-            on_blocked_too_long: Called once when a loop has been blocked for ``blocked_ms_max``, unless that is 0.
         """
         super().__init__(name="tq-watch", daemon=True)
         self.loops: list[WatchedLoop] = []
@@ -101,8 +109,6 @@ class Watchdog(threading.Thread):
         self._is_busy = is_busy
         self._on_status_change = on_status_change
         self._on_blocked_after_drain = on_blocked_after_drain
-        self._blocked_ms_max = blocked_ms_max
-        self._on_blocked_too_long = on_blocked_too_long
         # A drain's duration in ms starts it, and None stops the thread.
         self._commands: SimpleQueue[int | None] = SimpleQueue()
         self._drain_deadline_ms: int | None = None
@@ -173,6 +179,8 @@ class Watchdog(threading.Thread):
         before_ms = loop.blocked_ms
         if _is_starved(loop) or (before_ms >= BLOCKED_UNHEALTHY_MS and _is_in_debugger(loop.thread_id)):
             return
+        if (turn := _find_turn(loop.thread_id)) is not None and turn != loop.turn:
+            loop.turn, loop.earlier_turns_ms = turn, before_ms
         loop.blocked_ms += elapsed_ms
         if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
             blocker = describe_blocker(loop.thread_id)
@@ -182,16 +190,21 @@ class Watchdog(threading.Thread):
             )
         if before_ms < BLOCKED_UNHEALTHY_MS <= loop.blocked_ms:
             self._on_status_change()
-        if before_ms < self._blocked_ms_max <= loop.blocked_ms:
-            self._on_blocked_too_long(loop)
 
     def _on_answered(self, loop: WatchedLoop) -> None:
         """Mark a loop as responsive, and report its recovery if it was reported as blocked."""
         blocked_ms, loop.blocked_ms, loop.position = loop.blocked_ms, 0, None
+        loop.turn, loop.earlier_turns_ms = None, 0
         if blocked_ms >= BLOCKED_WARNING_MS:
             run_with_time_limit(lambda: self._log.info("event loop is no longer blocked", loop=loop.name))
         if blocked_ms >= BLOCKED_UNHEALTHY_MS:
             self._on_status_change()
+
+
+def _find_turn(thread_id: int) -> tuple[FrameType, Context | None] | None:
+    """Identify the trio or asyncio task that a loop is running, by its outermost coroutine and its attempt."""
+    coroutines = [frame for frame in frames_from(thread_frame(thread_id)) if frame.f_code.co_flags & CO_COROUTINE]
+    return (coroutines[-1], find_blocker(thread_id)) if coroutines else None
 
 
 def _is_starved(loop: WatchedLoop) -> bool:

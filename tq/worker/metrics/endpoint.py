@@ -18,15 +18,18 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def open_endpoint(address: str) -> Iterator[MetricsServer]:
+def open_endpoint(address: str, inherited_fd: int | None = None) -> Iterator[MetricsServer]:
     """Listen on ``HOST:PORT``, and return a server that has not been started yet.
+
+    ``inherited_fd`` is a socket on which another of the worker's processes is already listening.
 
     Raises:
         ConfigError: prometheus-client is missing, the address is invalid or in use, or there is no temporary directory.
     """
     if find_spec("prometheus_client") is None:
         raise ConfigError("--metrics needs prometheus-client. Run `pip install prometheus-client`")
-    with _listen(address) as listener, multiprocess_directory() as directory:
+    listener = _listen(address) if inherited_fd is None else socket.socket(fileno=os.dup(inherited_fd))
+    with listener, multiprocess_directory() as directory:
         # A forked process that outlives the worker would keep the next worker from using the port.
         os.register_at_fork(after_in_child=listener.close)
         from tq.worker.metrics.server import MetricsServer  # prometheus_client reads the directory's name on import.

@@ -10,7 +10,7 @@ import socket
 import socketserver
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final
@@ -65,12 +65,14 @@ class MetricsServer(socketserver.ThreadingTCPServer):
 
     Attributes:
         address: The address that the socket listens on, as ``HOST:PORT``.
+        should_accept: Returns False while another of the worker's processes serves the same socket.
     """
 
     daemon_threads = True
 
     def __init__(self, listener: socket.socket, directory: MetricsDirectory) -> None:
         """``directory`` is the one in which the worker's processes store the application's metrics."""
+        self.should_accept: Callable[[], bool] = lambda: True
         self._directory = directory
         self._files = ProcessFiles(directory.path)
         self._connections: list[socket.socket] = []  # The open connections, oldest first.
@@ -137,6 +139,8 @@ class MetricsServer(socketserver.ThreadingTCPServer):
     def get_request(self) -> tuple[socket.socket, Any]:
         """Accept a connection. Pause after an error, because the server would spin while descriptors are exhausted."""
         try:
+            if not self.should_accept():
+                raise BlockingIOError
             return super().get_request()
         except OSError:
             self._is_stopped.wait(POLL_S)

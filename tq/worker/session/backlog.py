@@ -54,10 +54,14 @@ class BacklogProbe:
         """
         if reply.rid != self._rid:
             return
-        has_ready = any(
-            queue["name"] in self._queues
-            and queue.get("oldest_ready_ms") is not None
-            and not queue.get("settings", {}).get("paused")
-            for queue in reply.queues
-        )
+        has_ready = has_ready_tasks(reply, self._queues)
         self._valid_until_ms = self._clock.monotonic_ms() + (VALID_MS if has_ready else 0)
+
+
+def has_ready_tasks(reply: m.QueuesReply, names: Collection[str]) -> bool:
+    return any(
+        queue["name"] in names
+        and queue.get("oldest_ready_ms") is not None
+        and not queue.get("settings", {}).get("paused")
+        for queue in reply.queues
+    )

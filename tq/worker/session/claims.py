@@ -59,7 +59,6 @@ class Claimer:
 
     def __init__(
         self,
-        concurrency: int,
         attempts: AttemptTracker,
         prefetch: PrefetchQueue,
         side_channel: SideChannel,
@@ -74,7 +73,6 @@ class Claimer:
         self.is_paused = False  # Set by a worker that is waiting for its tasks in order to restart.
         self.wants_to_move = False
         self.asks_for_waits = False  # Whether claims ask how long their tasks have waited.
-        self._concurrency = concurrency
         self._attempts = attempts
         self._prefetch = prefetch
         self._side_channel = side_channel
@@ -133,7 +131,7 @@ class Claimer:
             if not self._may_claim:
                 return
             lease_capacity = limits.SESSION_TASKS_MAX - len(self._attempts.leased)
-            free_slots = min(self._concurrency - len(self._attempts.running), lease_capacity)
+            free_slots = min(max(0, self._attempts.slots - len(self._attempts.running)), lease_capacity)
             prefetch_count = 0
             # Without a free slot, prefetch only if the last claim was filled, which suggests that more tasks are ready.
             if self._attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):

@@ -294,22 +294,21 @@ def request_timeout_s(snapshot: SessionSnapshot, address_count: int) -> float:
     return min(max(slack_s * 2 / 3 / address_count, REQUEST_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S_MAX)
 
 
-def send_final_messages(
+def request_without_loop(
     access: ConnectionOptions, client_name: str, messages: Sequence[m.Message], timeout_s: float
-) -> None:
-    """Send messages on a new connection, for a worker whose event loop is blocked.
+) -> list[m.Message]:
+    """Send messages on a new connection and return the replies, for a worker whose event loop is blocked.
 
     The addresses are tried in order. Raises ``ConnectionLost`` if the messages could not be sent to any of them.
     """
     for position, address in enumerate(access.addresses, 1):
         try:
             with closing(BlockingConnection(address, access, client_name, timeout_s, CachingResolver())) as connection:
-                for message in messages:
-                    connection.request(timeout_s, message)
-            return
+                return [connection.request(timeout_s, message) for message in messages]
         except ConnectionLost:
             if position == len(access.addresses):
                 raise
+    return []
 
 
 class BlockingConnection:

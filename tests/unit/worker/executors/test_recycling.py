@@ -4,18 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.worker.jobs import create_attempt
 from tq import limits
 from tq.sim.random import SeededRandom
-from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.recycling import (
     NO_RECYCLING,
-    PendingRecycling,
     RecyclingBudget,
     RecyclingLimits,
-    RecyclingStep,
 )
-from tq.worker.handlers import Handlers
 
 
 def tasks_until_recycling(tasks_max: int, seed: int) -> int:
@@ -69,26 +64,3 @@ def test_no_limits_means_no_recycling() -> None:
     assert RecyclingLimits(memory_bytes_max=1).is_enabled
     assert {budget.count_task() for _ in range(1_000)} == {None}
     assert budget.check_memory(1 << 60) is None
-
-
-def create_attempts(count: int) -> list[RunningAttempt]:
-    handlers = Handlers()
-    handlers.register("t", lambda payload, ctx: None)
-    return [create_attempt(handlers, "t", number=number) for number in range(count)]
-
-
-def test_pauses_grow_until_the_running_tasks_finish_within_one() -> None:
-    first, second = create_attempts(2)
-    pending = PendingRecycling("limit", 10_000, 0)
-    steps = [([first], 9_999), ([first], 10_000), ([first, second], 50_000), ([second], 60_000), ([second], 79_999)]
-    assert [pending.next_step(*step).name for step in steps] == ["PAUSE", "CONTINUE", "CONTINUE", "PAUSE", "PAUSE"]
-    assert pending.next_step([], 79_999) is RecyclingStep.RESTART
-
-
-def test_task_that_waits_for_another_ends_the_pause_and_a_stuck_one_does_not_count() -> None:
-    (attempt,) = create_attempts(1)
-    pending = PendingRecycling("limit", 10_000, 0)
-    attempt.context.task_waits = 1
-    assert pending.next_step([attempt], 0) is RecyclingStep.CONTINUE
-    attempt.is_abandoned = True
-    assert pending.next_step([attempt], 0) is RecyclingStep.RESTART

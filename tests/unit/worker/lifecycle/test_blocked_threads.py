@@ -7,8 +7,7 @@ import queue
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,8 +17,8 @@ from tests.unit.worker.jobs import create_attempt
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import Handlers
-from tq.worker.lifecycle import blocked_threads
-from tq.worker.lifecycle.blocked_threads import HELD_MS_MAX, RESTART_DELAYS_MS, BlockedThreadDetector
+from tq.worker.lifecycle.blocked_threads import HELD_MS_MAX, BlockedThreadDetector
+from tq.worker.lifecycle.restart_policy import SUSPICION_MS
 
 
 class Rig:
@@ -28,9 +27,6 @@ class Rig:
         self.running: list[RunningAttempt] = []
         self.finish = threading.Event()
         self.threads = ThreadExecutor(lambda attempt, outcome: None, lambda deliver: deliver())
-        self.restart()
-
-    def restart(self) -> None:
         self.detector = BlockedThreadDetector(SimpleNamespace(monotonic_ms=lambda: self.now_ms))
 
     def start(self, function: Callable[[], object]) -> RunningAttempt:
@@ -55,12 +51,12 @@ class Rig:
         for _ in range(3):
             self.detector.poll(self.running, interrupt_count)
         self.now_ms += duration_ms
-        return self.detector.poll(self.running, interrupt_count)
+        self.detector.poll(self.running, interrupt_count)
+        return any(thread.blocked_ms >= SUSPICION_MS for thread in self.detector.blocked)
 
 
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
-    monkeypatch.setenv(blocked_threads.CAUSES_VARIABLE, "")
     rig = Rig()
     earlier, all_frames = set(threading.enumerate()), sys._current_frames
 
@@ -106,9 +102,9 @@ def test_orphaned_wait_restarts_the_worker_only_after_an_interrupt(kind: str, ri
     blocks, repair = broken_objects()[kind]
     attempt = rig.start(blocks)
     assert not rig.poll_after(HELD_MS_MAX, interrupt_count=0)
-    assert not rig.poll_after(RESTART_DELAYS_MS[0] - 1)
+    assert not rig.poll_after(SUSPICION_MS - 1)
     assert rig.poll_after(1)
-    assert [thread.attempt for thread in rig.detector.blocked] == [attempt]
+    assert [thread.attempts for thread in rig.detector.blocked] == [[attempt]]
     repair()
 
 
@@ -124,24 +120,15 @@ def test_long_tasks_cause_no_restart(rig: Rig) -> None:
 def test_waiting_for_a_long_tasks_lock_causes_no_restart_until_that_task_is_abandoned(rig: Rig) -> None:
     mutex = threading.Lock()
 
-    @contextmanager
-    def exclusively() -> Iterator[None]:
+    def exclusively() -> None:
         with mutex:
-            yield
-
-    def holds() -> None:
-        with exclusively():
             rig.finish.wait()
 
-    def waits() -> None:
-        with exclusively():
-            pass
-
-    holder = rig.start(holds)
-    rig.start(waits)
+    holder = rig.start(exclusively)
+    rig.start(exclusively)
     assert not rig.poll_after(HELD_MS_MAX // 2)
     holder.is_abandoned = True
-    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    assert rig.poll_after(SUSPICION_MS)
 
 
 def test_newer_tasks_of_the_same_type_do_not_hide_a_blocked_one(rig: Rig) -> None:
@@ -155,32 +142,30 @@ def test_newer_tasks_of_the_same_type_do_not_hide_a_blocked_one(rig: Rig) -> Non
     blocked = rig.start(lambda: bill("ada"))
     assert not rig.poll_after(1)
     rig.start(lambda: bill("bob"))
-    assert rig.poll_after(RESTART_DELAYS_MS[0])
-    assert [thread.attempt for thread in rig.detector.blocked] == [blocked]
+    assert rig.poll_after(SUSPICION_MS)
+    assert [thread.attempts for thread in rig.detector.blocked] == [[blocked]]
     locks["ada"].release()
 
 
-def test_task_that_always_hangs_causes_only_a_few_restarts(rig: Rig) -> None:
-    blocks, repair = broken_objects()["with"]
-    rig.start(blocks)
-    for delay_ms in RESTART_DELAYS_MS:
-        assert not rig.poll_after(delay_ms - 1)
-        assert rig.poll_after(1)
-        rig.restart()
-    assert not rig.poll_after(2 * HELD_MS_MAX)
-    repair()
-
-
-def test_tasks_that_fail_while_waiting_for_a_drained_pool_restart_the_worker(rig: Rig) -> None:
+@pytest.mark.parametrize(("timeout", "is_deadlocked"), [(600, False), (None, True)])
+def test_wait_is_deadlocked_only_if_no_thread_can_continue(timeout: int | None, is_deadlocked: bool, rig: Rig) -> None:
     blocks, repair = broken_objects()["empty pool"]
-    waiting, other = rig.start(blocks), rig.start(rig.finish.wait)
-    assert not rig.poll_after(1)
-    for _ in range(blocked_threads.FAILURES_MAX):
-        rig.detector.on_failure(other.context)
-        assert not rig.poll_after(1)
-        rig.detector.on_failure(waiting.context)
-    assert rig.poll_after(1)
+    rig.start(lambda: rig.finish.wait(timeout))
+    rig.start(blocks)
+    assert rig.poll_after(SUSPICION_MS)
+    assert [thread.is_deadlocked for thread in rig.detector.blocked] == [is_deadlocked]
     repair()
+
+
+def test_blocked_pool_thread_is_attributed_to_the_handlers_that_wait_for_a_thread(rig: Rig) -> None:
+    blocks, repair = broken_objects()["with"]
+    rig.start(lambda: rig.finish.wait(600))
+    with ThreadPoolExecutor() as pool:
+        waiting = rig.start(lambda: pool.submit(blocks).result())
+        while not rig.poll_after(SUSPICION_MS):  # The pool's thread may still be starting.
+            pass
+        repair()
+    assert [thread.attempts for thread in rig.detector.blocked] == [[waiting]]
 
 
 @pytest.mark.parametrize("is_interrupted_before", [True, False])
@@ -193,7 +178,7 @@ def test_waiting_for_the_tasks_own_thread_causes_no_restart(is_interrupted_befor
     assert not rig.poll_after(HELD_MS_MAX // 2)
     produced.set()
     producer.join()
-    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    assert rig.poll_after(SUSPICION_MS)
     rows.put(1)
 
 
@@ -205,5 +190,5 @@ def test_older_and_newer_threads_do_not_hide_a_drained_pool(rig: Rig) -> None:
     assert not rig.poll_after(1)
     rig.now_ms += 1
     threading.Thread(target=rig.finish.wait).start()
-    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    assert rig.poll_after(SUSPICION_MS)
     repair()

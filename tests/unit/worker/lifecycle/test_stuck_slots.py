@@ -13,7 +13,7 @@ from tq.sim.clock import VirtualClock
 from tq.testing import memory_broker
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.handlers import Handlers
-from tq.worker.lifecycle.stuck_slots import BLOCKED_WARNING_MS, STUCK_RESTART_MS, StuckSlotDetector
+from tq.worker.lifecycle.stuck_slots import BLOCKED_WARNING_MS, StuckSlotDetector
 
 HANDLERS = Handlers()
 HANDLERS.register("t", lambda payload, ctx: None)
@@ -23,31 +23,28 @@ def jobs(*numbers: int) -> list[RunningAttempt]:
     return [create_attempt(HANDLERS, "t", number=number) for number in numbers]
 
 
-def test_restart_is_due_when_all_slots_stay_stuck() -> None:
+def test_stuck_time_counts_while_no_slot_is_free() -> None:
     clock = VirtualClock()
-    slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
-    for attempt in running:
-        assert not slots.poll(running)
-        clock.advance_ms(STUCK_RESTART_MS)
-        assert not slots.poll(running), "one may end yet"
-        attempt.is_abandoned = True
-    assert not slots.poll(running)
-    clock.advance_ms(STUCK_RESTART_MS - 1)
-    assert not slots.poll(running)
-    assert not slots.poll(running[:1]), "a slot was free"
-    assert not slots.poll(running)
-    clock.advance_ms(STUCK_RESTART_MS)
-    assert slots.poll(running)
+    slots, running = StuckSlotDetector(clock), jobs(1, 2)
+
+    def poll_twice(slot_count: int) -> int:
+        slots.poll(running, slot_count)
+        clock.advance_ms(1_000)
+        return slots.poll(running, slot_count)
+
+    assert poll_twice(2) == 0
+    running[0].is_abandoned = True
+    assert [poll_twice(slot_count) for slot_count in (2, 2, 3, 2)] == [1_000, 2_000, 0, 1_000]
 
 
 def test_all_slots_waiting_is_logged_once() -> None:
     clock = VirtualClock()
-    slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
+    slots, running = StuckSlotDetector(clock), jobs(1, 2)
 
     def poll_events() -> list[str]:
         with structlog.testing.capture_logs() as logs:
             for _ in range(3):
-                slots.poll(running)
+                slots.poll(running, 2)
                 clock.advance_ms(BLOCKED_WARNING_MS)
         return [entry["event"] for entry in logs]
 

@@ -24,7 +24,7 @@ from tq.worker.lifecycle.watchdog import BLOCKED_EXIT_MS, BLOCKED_WARNING_MS, Wa
 
 
 class Rig:
-    def __init__(self, blocked_ms_max: int = 0) -> None:
+    def __init__(self) -> None:
         self.clock = VirtualClock()
         self.posted: list[Callable[[], None]] = []
         self.is_busy = True
@@ -34,8 +34,6 @@ class Rig:
             lambda: self.is_busy,
             lambda: self.calls.append("heartbeat"),
             lambda: self.calls.append("end"),
-            blocked_ms_max,
-            lambda loop: self.calls.append(f"restart {loop.name}"),
         )
         self.watch.loops.append(WatchedLoop("trio", threading.get_ident(), self.posted.append))
 
@@ -73,19 +71,19 @@ def test_loop_without_coroutines_is_pinged_only_after_startup() -> None:
     assert len(rig.posted) == 1
 
 
-def test_blocked_loop_is_reported_and_then_restarts_the_worker() -> None:
-    rig = Rig(blocked_ms_max=10_000)
+def test_blocked_loop_is_reported_once() -> None:
+    rig = Rig()
     for _ in range(10):
         rig.after(1_000)
     assert rig.watch.unhealthy_loop.blocked_ms == 9_000
     assert rig.calls == ["heartbeat"]
     rig.after(1_000)
     rig.after(1_000)
-    assert rig.calls == ["heartbeat", "restart trio"]
+    assert rig.calls == ["heartbeat"]
 
 
-def test_recovery_is_reported_and_a_limit_of_zero_never_restarts() -> None:
-    rig = Rig(blocked_ms_max=0)
+def test_recovery_is_reported() -> None:
+    rig = Rig()
     for _ in range(100):
         rig.after(1_000)
     rig.turn()
@@ -94,7 +92,7 @@ def test_recovery_is_reported_and_a_limit_of_zero_never_restarts() -> None:
 
 
 def test_paused_process_is_not_a_blocked_loop() -> None:
-    rig = Rig(blocked_ms_max=10_000)
+    rig = Rig()
     rig.after(1)
     rig.after(3_600_000)
     assert (rig.watch.unhealthy_loop, rig.calls) == (None, [])
@@ -150,9 +148,9 @@ def test_describe_blocker_finds_the_task_whose_subtask_blocks(library: str) -> N
     assert [fields["id"] for fields in results] == [create_context(7).id]
 
 
-@pytest.mark.parametrize(("module", "calls"), [("tq.worker.driver", []), ("shop", ["heartbeat", "restart trio"])])
+@pytest.mark.parametrize(("module", "calls"), [("tq.worker.driver", []), ("shop", ["heartbeat"])])
 def test_slow_loop_is_blocked_only_if_it_runs_the_applications_code(module: str, calls: list[str]) -> None:
-    rig, arrived, proceed = Rig(blocked_ms_max=10_000), queue.SimpleQueue(), queue.SimpleQueue()
+    rig, arrived, proceed = Rig(), queue.SimpleQueue(), queue.SimpleQueue()
     namespace = {"__name__": module, "arrived": arrived, "proceed": proceed}
     exec("def step():\n arrived.put(0)\n return proceed.get()\ndef run():\n while step(): pass", namespace)
     thread = threading.Thread(target=namespace["run"], daemon=True)
@@ -165,13 +163,14 @@ def test_slow_loop_is_blocked_only_if_it_runs_the_applications_code(module: str,
     assert rig.calls == calls
     for _ in range(20):  # A loop that stands still is blocked, whatever code it runs.
         rig.after(1_000)
-    assert rig.calls == ["heartbeat", "restart trio"]
+    assert rig.calls == ["heartbeat"]
     proceed.put(False)
 
 
 def test_loop_in_a_debugger_is_unhealthy_but_causes_no_restart() -> None:
-    rig = Rig(blocked_ms_max=10_000)
+    rig = Rig()
     bdb.Bdb().runcall(lambda: [rig.after(1_000) for _ in range(20)])
+    assert rig.watch.loops[0].stalled_ms == 5_000
     assert rig.calls == ["heartbeat"]
 
 
@@ -179,8 +178,26 @@ def test_blocked_log_does_not_block_the_watchdog(monkeypatch: pytest.MonkeyPatch
     writable, written = threading.Event(), []
     log = SimpleNamespace(warning=lambda event, **_fields: (writable.wait(20), written.append(event)))
     monkeypatch.setattr("tq.worker.lifecycle.watchdog.get_log", lambda: log)
-    rig = Rig(blocked_ms_max=10_000)
+    rig = Rig()
     for _ in range(12):
         rig.after(1_000)
-    assert (rig.calls, written) == (["heartbeat", "restart trio"], [])
+    assert (rig.calls, written) == (["heartbeat"], [])
     writable.set()
+
+
+@pytest.mark.parametrize("library", ["trio", "asyncio"])
+def test_blocking_calls_of_different_tasks_do_not_add_up(library: str) -> None:
+    rig = Rig()
+    rig.after(1)
+
+    async def blocks() -> None:
+        for _ in range(4):
+            rig.after(1_000)
+
+    async def main() -> None:
+        async with anyio.create_task_group() as group:
+            for _ in range(20):
+                group.start_soon(blocks)
+
+    anyio.run(main, backend=library)
+    assert (rig.watch.loops[0].blocked_ms, rig.watch.loops[0].stalled_ms) == (80_000, 4_000)
