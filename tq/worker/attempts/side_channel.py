@@ -234,7 +234,7 @@ class SideChannel:
         if self.values.is_in_use:
             self.values.collect(self.now_ms())
         for write in writes.drop(lambda write: write.context.lost):
-            write.done(_stale_fence_error(write.context, "the attempt lost its lease"))
+            write.done(_stale_fence_error(write.context, "the attempt lost its lease", "a step record"))
 
         if self.limits.is_in_use:
             self.limits.collect()
@@ -368,8 +368,8 @@ def _step_write_bytes(write: StepWrite) -> int:
     return sum([len(row) + len(undo or b"") for row, undo, _has_progressed in write.rows])
 
 
-def _stale_fence_error(context: Context, reason: str) -> StaleFence:
+def _stale_fence_error(context: Context, reason: str, subject: str = "the checkpoint") -> StaleFence:
     return StaleFence(
-        f"cannot save the checkpoint of task {context.id}: {reason} (fencing token {context.fence} is stale)",
+        f"cannot save {subject} of task {context.id}: {reason} (fencing token {context.fence} is stale)",
         detail={"id": context.id, "fence": context.fence},
     )

@@ -4,7 +4,7 @@ The main thread runs the handlers. A second thread reads from the worker, so tha
 the child exits when the pipe closes. An idle child closes its resources first. On Linux, the kernel also kills the
 child when the worker dies, which works even if a handler holds the GIL.
 
-Checkpoints are sent immediately, and the reading thread delivers their replies. A third thread, started by the first
+Requests are sent immediately, and the reading thread delivers their replies. A third thread, started by the first
 progress report, sends the latest report every ``PROGRESS_MS``.
 
 Handlers may do anything to their process. The pipe therefore has a high descriptor number and is not inherited by other
@@ -22,12 +22,11 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from itertools import count
 from queue import SimpleQueue
 from typing import Any
 
 from tq import limits, portability
-from tq.errors import BrokerUnavailable, TqError, from_wire
+from tq.errors import BrokerUnavailable, TqError
 from tq.model.value_record import ValueWrite
 from tq.net.options import Pins, get_pin
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, build_error, replace_surrogates
@@ -40,7 +39,7 @@ from tq.worker import connection_overrides
 from tq.worker.attempts.attempt import list_running_steps
 from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import AttemptCharges
-from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
+from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
 from tq.worker.attempts.outcomes import ITEMIZED, STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
 from tq.worker.attempts.state import CheckpointCallback
@@ -50,6 +49,7 @@ from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 from tq.worker.executors.invoke import invoke
 from tq.worker.executors.pipe_protocol import ChildCondition
+from tq.worker.executors.pipe_requests import PendingRequests, RequestKind
 from tq.worker.executors.process_group import lead_new_group
 from tq.worker.handlers import Handler, Handlers, load
 from tq.worker.log import configure_logging, mirror_to, warn_missing_capability
@@ -188,11 +188,7 @@ class ChildRunner:
         self._context: Context | None = None  # The latest attempt's context.
         self._is_busy = False  # From an attempt's arrival until it finishes.
         self._is_in_handler = False
-        self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # By request number.
-        self._page_callbacks: dict[int, PageCallback] = {}  # By request number.
-        self._step_callbacks: dict[tuple[int, int], WriteCallback] = {}  # By fence and record number.
-        self._limit_requests: dict[int, tuple[LimitRequest, LimitCallback]] = {}  # By request number.
-        self._limit_numbers = count()
+        self._requests = PendingRequests(pipe.send)
         self._items: list[Item] = []  # The items of the batch that the next RUN frame starts.
         # A durable task that waits is suspended immediately, because it would otherwise occupy this whole process.
         self.suspend_after_ms = 0
@@ -284,13 +280,7 @@ class ChildRunner:
         """
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        """Send a checkpoint to the worker. ``done`` is called with None once it is stored, or with the error."""
-        self._checkpoint_callbacks[number] = done
-        try:
-            self._pipe.send([pipe_protocol.CHECKPOINT, context.fence, number, data])
-        except OSError as error:
-            self._checkpoint_callbacks.pop(number, None)
-            done(BrokerUnavailable(f"cannot send the checkpoint to the worker's main process: {error}"))
+        self._requests.send(RequestKind.CHECKPOINT, context.fence, [number, data], done)
 
     def exit_with_outcome(self, context: Context, outcome: AttemptOutcome) -> None:
         """End an attempt whose handler is still running: send ``outcome`` to the worker, and exit this process.
@@ -307,35 +297,8 @@ class ChildRunner:
                     self._pipe.write_to_shared_memory(frame)
                 os._exit(1)
 
-    def _on_checkpoint_reply(self, request_number: int, error: list[Any] | None) -> None:
-        """Tell the handler that saved a checkpoint whether it was stored."""
-        done = self._checkpoint_callbacks.pop(request_number, None)
-        if done is not None:
-            done(None if error is None else from_wire(error))
-
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        """Send step records to the worker, numbered from ``number``. ``done`` receives the broker's response or the
-        error.
-        """
-        self._step_callbacks[context.fence, number] = done
-        try:
-            self._pipe.send([pipe_protocol.APPEND_STEPS, context.fence, number, rows])
-        except OSError as error:
-            self._step_callbacks.pop((context.fence, number), None)
-            done(BrokerUnavailable(f"cannot send the step record to the worker's main process: {error}"))
-
-    def _on_steps_stored(
-        self, fence: int, number: int, time_ms: int, statuses: list[Any], error: list[Any] | None
-    ) -> None:
-        """Handle the worker's reply to ``append_steps``, which asked it to store step records in the cluster.
-
-        The attempt's fencing token ``fence`` and the first record's ``number`` identify the request. Its callback
-        receives the broker's response or the error. A late reply for an earlier attempt has no callback, and is
-        ignored.
-        """
-        done = self._step_callbacks.pop((fence, number), None)
-        if done is not None:
-            done((time_ms, statuses) if error is None else from_wire(error))
+        self._requests.send(RequestKind.STEPS, context.fence, [number, rows], done)
 
     def set_value(self, context: Context, write: ValueWrite) -> None:
         """Send a stored value to the worker, which merges the writes."""
@@ -345,19 +308,8 @@ class ChildRunner:
             raise BrokerUnavailable(f"cannot send the value to the worker's main process: {error}") from error
 
     def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
-        """Send a request about named limits to the worker. ``done`` receives the broker's response or the error."""
-        number = next(self._limit_numbers)
-        self._limit_requests[number] = request, done
-        try:
-            self._pipe.send([pipe_protocol.LIMITS, context.fence, number, *pipe_protocol.pack_limit_request(request)])
-        except OSError as error:
-            del self._limit_requests[number]
-            done(BrokerUnavailable(f"cannot send a request about limits to the worker's main process: {error}"))
-
-    def _on_limits_reply(self, number: int, fields: list[Any], error: list[Any] | None) -> None:
-        request, done = self._limit_requests.pop(number)
-        response_class = Acquired if isinstance(request, Acquire) else Settled
-        done(response_class(*fields) if error is None else from_wire(error))
+        decode = Acquired._make if isinstance(request, Acquire) else Settled._make
+        self._requests.send(RequestKind.LIMITS, context.fence, pipe_protocol.pack_limit_request(request), done, decode)
 
     def has_backlog(self) -> bool:
         """Return False. A child process suspends waiting tasks immediately, so queued tasks make no difference."""
@@ -369,21 +321,7 @@ class ChildRunner:
     def fetch_page(
         self, context: Context, request_number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        """Ask the worker for more dependency results or step history. ``done`` receives the page or the error."""
-        self._page_callbacks[request_number] = done
-        try:
-            self._pipe.send([pipe_protocol.PAGE, context.fence, request_number, cursor, is_step_log])
-        except OSError as error:
-            self._page_callbacks.pop(request_number, None)
-            done(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
-
-    def _on_page_reply(
-        self, request_number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None
-    ) -> None:
-        """Pass a page of dependency results or step history, or the error, to the handler that requested it."""
-        done = self._page_callbacks.pop(request_number, None)
-        if done is not None:
-            done((rows, cursor) if error is None else from_wire(error))
+        self._requests.send(RequestKind.PAGE, context.fence, [request_number, cursor, is_step_log], done)
 
     # ---- commands from the worker ---------------------------------------------------------------------
 
@@ -411,14 +349,8 @@ class ChildRunner:
                 if kind == pipe_protocol.STOP:
                     _kind, is_lease_lost = frame
                     self._stop_handler(lost=is_lease_lost)
-                elif kind == pipe_protocol.CHECKPOINT_REPLY:
-                    self._on_checkpoint_reply(*frame[1:])
-                elif kind == pipe_protocol.PAGE:
-                    self._on_page_reply(*frame[1:])
-                elif kind == pipe_protocol.APPEND_STEPS:
-                    self._on_steps_stored(*frame[1:])
-                elif kind == pipe_protocol.LIMITS:
-                    self._on_limits_reply(*frame[1:])
+                elif kind == pipe_protocol.REPLY:
+                    self._requests.on_reply(*frame[1:])
                 elif kind == pipe_protocol.CLUSTER:
                     _kind, addresses, pin_fields = frame
                     get_pin(self._pins, map(tuple, addresses)).load_fields(pin_fields)
@@ -483,7 +415,7 @@ class ChildRunner:
         with self._lock:
             self._context = context
             # Ignore late replies to the previous attempt's step writes.
-            self._step_callbacks.clear()
+            self._requests.discard(RequestKind.STEPS)
             self._is_busy = True
         self._inbox.put((handler, payload, context))
 

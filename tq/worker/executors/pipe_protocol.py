@@ -8,18 +8,12 @@ From the worker to the child:
 - ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
   clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
-- ``[CHECKPOINT_REPLY, number, error | null]``
-- ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
-- ``[APPEND_STEPS, fence, number, log time, statuses, error | null]`` acknowledges step records.
-- ``[LIMITS, number, response | null, error | null]``
+- ``[REPLY, number, result | null, error | null]``
 
 From the child to the worker:
 - ``[READY, error | null]`` reports that the app has been imported.
 - ``[PROGRESS, fence, done, total | null, note | null]``
-- ``[CHECKPOINT, fence, number, data | null]``
-- ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
-- ``[APPEND_STEPS, fence, number, rows]``
-- ``[LIMITS, fence, number, is acquire, ...]`` acquires or settles named limits.
+- ``[REQUEST, fence, number, kind, ...]`` needs a REPLY. See ``pipe_requests.py``.
 - ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[ITEM, fence, kind, body]`` is the outcome of a batch's next item. All together could exceed a frame's size.
@@ -43,15 +37,12 @@ STOP: Final = 1
 READY: Final = 2
 OUTCOME: Final = 3
 PROGRESS: Final = 4
-CHECKPOINT: Final = 5
-CHECKPOINT_REPLY: Final = 6
-PAGE: Final = 7
-APPEND_STEPS: Final = 8
 RUNNING_STEPS: Final = 9
-LIMITS: Final = 10
 ITEM: Final = 11
 VALUE: Final = 12
 CLUSTER: Final = 13
+REQUEST: Final = 14
+REPLY: Final = 15
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")
@@ -102,7 +93,7 @@ class Unpacker:
 
 
 def pack_limit_request(request: LimitRequest) -> list[Any]:
-    """Return the fields of a LIMITS frame from the child that follow the request's number."""
+    """Return the arguments of a child's request about named limits."""
     if isinstance(request, Acquire):
         return [True, request.charge_number, uses_to_wire(request.uses), request.wait_ms, request.is_idle, request.step]
     return [False, request.charge_number, request.used, request.is_unused, request.pause and list(request.pause)]

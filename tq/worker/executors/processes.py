@@ -29,15 +29,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from functools import partial
+from contextlib import ExitStack, suppress
 from typing import Any, Final, Protocol
 
 import attrs
 import trio
 
 from tq import portability
-from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
+from tq.errors import ResourceFailed, TqError
 from tq.model.enums import UNSTARTED
 from tq.model.value_record import ValueWrite
 from tq.model.views import AttemptError
@@ -46,12 +45,9 @@ from tq.observability import log_setup
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
-from tq.worker.attempts.inputs import Page
-from tq.worker.attempts.limit_requests import LimitResponse
 from tq.worker.attempts.outcomes import ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
-from tq.worker.durable.writer import Row, WriteResult
-from tq.worker.executors import pipe_protocol, shared_log_buffer
+from tq.worker.executors import pipe_protocol, pipe_requests, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
 from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import end_group, signal_group
@@ -156,7 +152,25 @@ class ChildProcess:
     condition: ChildCondition = ChildCondition.HEALTHY
     cluster_frame: bytes = b""  # The latest CLUSTER frame that it was sent.
     is_pipe_closed: bool = False  # The process may still be running.
-    send_queue: list[bytes] | None = None  # Frames queued behind a large one, or None if none is being sent.
+    unsent: list[memoryview] = attrs.field(factory=list)  # The data that has not fitted into the pipe yet.
+
+    def try_flush(self) -> bool:
+        """Send as much as the pipe takes, and return whether that was everything."""
+        while self.unsent:
+            try:
+                rest = self.unsent[0][self.connection.send(self.unsent[0]) :]
+            except BlockingIOError:
+                return False
+            except OSError:  # The child has exited, which the reading task will detect.
+                self.unsent.clear()
+            else:
+                self.unsent[:1] = [rest] if rest else []
+        return True
+
+    async def flush(self) -> None:
+        with suppress(trio.ClosedResourceError):
+            while not self.try_flush():
+                await trio.lowlevel.wait_writable(self.connection)
 
     def kill(self) -> None:
         """Kill the process. ``is_killed`` records that the worker did so, which distinguishes the exit from a crash."""
@@ -170,6 +184,9 @@ class ChildProcess:
 
     def close_pipe(self) -> None:
         """Close the worker's end of the pipe, which tells the child to exit, and also close the shared memory file."""
+        if self.unsent:
+            self.unsent.clear()
+            trio.lowlevel.notify_closing(self.connection)
         self.connection.close()
         self.shared_memory.close()
 
@@ -283,7 +300,7 @@ class ProcessExecutor:
             child.kill()
             return
         # The message also tells the child whether the attempt has lost its lease.
-        _send_short_frame(child, [pipe_protocol.STOP, attempt.stop_reason is StopReason.LOST])
+        self._send(child, pipe_protocol.pack([pipe_protocol.STOP, attempt.stop_reason is StopReason.LOST]))
 
     def kill(self, attempt: RunningAttempt) -> None:
         """Kill the child process (``executor_handle``) that is running the attempt, if there still is one."""
@@ -340,7 +357,7 @@ class ProcessExecutor:
         try:
             if not child.is_ready and not await self._wait_for_import(attempt, child):
                 return
-            await _send_all(child.connection, self._take_cluster_frame(child) + _pack_run_frame(attempt))
+            self._send(child, self._take_cluster_frame(child) + _pack_run_frame(attempt))
             outcome = await self._relay_until_outcome(attempt, child)
         except PipeClosed:
             child.is_pipe_closed = True
@@ -440,73 +457,17 @@ class ProcessExecutor:
             elif kind == pipe_protocol.RUNNING_STEPS:
                 if fence == attempt.fence:
                     attempt.child_steps = [(name, started_ms) for name, started_ms in fields[0]]
-            elif kind == pipe_protocol.PAGE:
-                self._relay_page_request(attempt, child, fence, *fields)
-            elif kind == pipe_protocol.APPEND_STEPS:
-                number, rows = fields
-                self._relay_step_write(attempt, child, fence, number, rows)
-            elif kind == pipe_protocol.LIMITS:
-                _relay_limit_request(attempt, child, fence, *fields)
-            elif kind == pipe_protocol.VALUE:
-                if fence == attempt.fence and attempt.context.channel is not None:
-                    attempt.context.channel.set_value(attempt.context, ValueWrite._make(fields))
-            elif kind == pipe_protocol.CHECKPOINT:
-                number, data = fields
-                reply = partial(_send_checkpoint_reply, child, number)
-                if fence != attempt.fence:
-                    reply(StaleFence("cannot save the checkpoint: the attempt has already ended"))
-                elif attempt.context.channel is None:
-                    # There is no connection to a broker, so acknowledge the checkpoint immediately.
-                    reply(None)
-                else:
-                    attempt.context.channel.save_checkpoint(attempt.context, number, data, reply)
+            elif kind == pipe_protocol.REQUEST:
+                pipe_requests.relay(attempt, lambda frame: self._send(child, pipe_protocol.pack(frame)), fence, *fields)
+            elif kind == pipe_protocol.VALUE and fence == attempt.fence and attempt.context.channel is not None:
+                attempt.context.channel.set_value(attempt.context, ValueWrite._make(fields))
 
-    def _relay_page_request(
-        self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, cursor: bytes, is_step_log: bool
-    ) -> None:
-        """Fetch a page of data from the broker on behalf of a child process, and send it to the child.
-
-        The page is part of the task's step history if ``is_step_log`` is true, and otherwise part of its dependencies'
-        results. ``fence`` is the fencing token of the attempt that made the request, and ``number`` identifies the
-        request. Pages can be large, so a background task sends the reply.
-        """
-
-        def on_page(page: Page | TqError) -> None:
-            # The fields are the page's rows, the cursor for the next page, and the error.
-            fields = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
-            data = pipe_protocol.pack([pipe_protocol.PAGE, number, *fields])
-            if child.send_queue is None:
-                child.send_queue = [data]
-                self._nursery.start_soon(_flush_send_queue, child)
-            else:
-                child.send_queue.append(data)
-
-        context = next((each.context for each in attempt.items or [attempt] if each.fence == fence), None)
-        if context is None or context.channel is None:
-            # A page without rows tells the child that its attempt has ended.
-            on_page((None, None))
-        else:
-            context.channel.fetch_page(context, number, cursor, on_page, is_step_log)
-
-    def _relay_step_write(
-        self, attempt: RunningAttempt, child: ChildProcess, fence: int, first_record_number: int, rows: list[Row]
-    ) -> None:
-        """Forward a child's step records to the broker, and send the response back to the child.
-
-        Without a channel to a broker, every record is acknowledged immediately.
-        """
-
-        def done(result: WriteResult) -> None:
-            # The fields are the time of the write, each record's status, and the error.
-            fields = [0, [], to_wire(result)] if isinstance(result, TqError) else [*result, None]
-            _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, first_record_number, *fields])
-
-        if fence != attempt.fence:
-            return  # That attempt has finished, so nothing waits for a reply.
-        if attempt.context.channel is None:
-            done((0, [0] * len(rows)))  # Time 0, and the status 0, which means "stored", for each record.
-        else:
-            attempt.context.channel.append_steps(attempt.context, first_record_number, rows, done)
+    def _send(self, child: ChildProcess, data: bytes) -> None:
+        """Send frames in order and without blocking. A background task sends whatever does not fit into the pipe."""
+        is_flushing = bool(child.unsent)
+        child.unsent.append(memoryview(data))
+        if not is_flushing and not child.try_flush():
+            self._nursery.start_soon(child.flush)
 
     async def _retire(self, child: ChildProcess, reason: str) -> None:
         """Close a child's pipe, which tells it to close its resources and exit, and wait until it has."""
@@ -663,37 +624,6 @@ def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> Attempt
     return outcome_of_crash("WorkerCrashed", _describe_exit(child.process.returncode))
 
 
-def _relay_limit_request(attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, *fields: Any) -> None:
-    """Forward a child's request about named limits to the broker, and send the response back to the child."""
-
-    def done(response: LimitResponse) -> None:
-        reply = [None, to_wire(response)] if isinstance(response, TqError) else [list(response), None]
-        _send_short_frame(child, [pipe_protocol.LIMITS, number, *reply])
-
-    if fence != attempt.fence or attempt.context.channel is None:
-        done(StaleFence("cannot use the limits: the attempt has already ended"))
-    else:
-        attempt.context.channel.request_limits(attempt.context, pipe_protocol.unpack_limit_request(list(fields)), done)
-
-
-def _send_checkpoint_reply(child: ChildProcess, number: int, error: TqError | None) -> None:
-    """Tell a child process that its checkpoint ``number`` was saved, or send it the error."""
-    _send_short_frame(child, [pipe_protocol.CHECKPOINT_REPLY, number, None if error is None else to_wire(error)])
-
-
-def _send_short_frame(child: ChildProcess, frame: list[Any]) -> None:
-    """Send a small frame without blocking, or queue it behind a large one that is being sent."""
-    if child.send_queue is not None:
-        child.send_queue.append(pipe_protocol.pack(frame))
-        return
-    try:
-        child.connection.send(pipe_protocol.pack(frame))
-    except BlockingIOError:
-        child.kill()  # The child has stopped reading its pipe.
-    except OSError:
-        pass  # The child has exited, which the reading task will detect.
-
-
 async def _wait_or_kill(
     process: subprocess.Popen[bytes] | ForkedProcess,
     wait_s: float,
@@ -709,32 +639,6 @@ async def _wait_or_kill(
             process.kill()
         await trio.sleep(pause_s)
         pause_s = min(2 * pause_s, EXIT_POLL_S_MAX)
-
-
-async def _send_all(connection: socket.socket, data: bytes) -> None:
-    """Send all of the data on a non-blocking socket. Raises ``PipeClosed`` if the child has closed it."""
-    rest = memoryview(data)
-    while rest:
-        try:
-            rest = rest[connection.send(rest) :]
-        except BlockingIOError:
-            await trio.lowlevel.wait_writable(connection)
-        except OSError as error:
-            raise PipeClosed from error
-
-
-async def _flush_send_queue(child: ChildProcess) -> None:
-    """Send the messages in a child's ``send_queue`` in order, and then set the queue to None.
-
-    The queue exists only while a large message is being sent, so that other messages wait instead of being written into
-    the middle of it.
-    """
-    while child.send_queue:
-        try:
-            await _send_all(child.connection, child.send_queue.pop(0))
-        except PipeClosed:
-            break  # The reading task will detect the exit.
-    child.send_queue = None
 
 
 def _pack_run_frame(attempt: RunningAttempt, kind: int = pipe_protocol.RUN) -> bytes:

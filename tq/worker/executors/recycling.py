@@ -7,15 +7,12 @@ workers which started together do not all restart at once.
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Collection
 from typing import Final
 
 import attrs
 
 from tq import limits
 from tq.system import Random
-from tq.worker.attempts.attempt import RunningAttempt
 
 JITTER_DIVISOR: Final = 10
 
