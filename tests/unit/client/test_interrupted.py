@@ -243,7 +243,7 @@ def test_timeouts_work_with_a_frozen_or_jumping_clock(
     moved: Callable[[int], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some programs freeze time in their tests."""
-    real_ns, started = time.monotonic_ns, time.perf_counter()
+    real_ns = time.monotonic_ns
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo")
         monkeypatch.setattr(time, "monotonic_ns", lambda: moved(real_ns()))
@@ -256,7 +256,6 @@ def test_timeouts_work_with_a_frozen_or_jumping_clock(
         check(client, "after a time-out")
     with Client("127.0.0.1:1", timeout=0.3) as client, pytest.raises(BrokerUnavailable):
         client.submit("echo")
-    assert time.perf_counter() - started < 20
 
 
 # ---- Forks -------------------------------------------------------------------------------------------

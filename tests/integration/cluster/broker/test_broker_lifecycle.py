@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 
 import pytest
@@ -16,19 +15,19 @@ from tq.protocol import messages as m
 def test_second_signal_skips_the_wait_but_stops_cleanly(sandbox: Sandbox, extra_signals: int) -> None:
     """A stopping broker normally waits for a client that has not read its responses."""
     broker = sandbox.broker(SHORT_LEASES)
+    program = broker.argv.index("-c") + 1
+    broker.argv[program] = f"from tq import limits; limits.GRACEFUL_STOP_MS = 3_600_000; {broker.argv[program]}"
     broker.start_ready()
     with Client(broker.address) as client, Wire(broker.address, receive_bytes=64 * limits.KIB) as slow:
         task = client.submit("t", b"x" * limits.PAYLOAD_BYTES_MAX, queue="q")
         for rid in (1, 2, 3):
             slow.send(m.GetTask(rid, uuid.UUID(task.id).bytes, 1))
         assert isinstance(slow.receive(1)[0], m.GetReply)
-        started_at = time.monotonic()
         broker.terminate()
         eventually("the broker begins to stop", lambda: "broker stopping" in broker.tail(), broker)
         for _ in range(extra_signals):
             broker.terminate()
         assert broker.wait(20) == 0
-        assert time.monotonic() - started_at < limits.GRACEFUL_STOP_MS / 2_000
     assert "stopped" in broker.tail()
 
 

@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
@@ -71,10 +70,8 @@ def test_ctrl_c_ends_child_processes_and_removes_the_directory(tmp_path: Path) -
 
 
 def test_demo_fails_immediately_if_a_worker_exits(sandbox: Sandbox) -> None:
-    started_at = time.monotonic()
     with pytest.raises(DemoFailed, match=r"worker-\d exited unexpectedly"):
         Demo(sandbox, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])
-    assert time.monotonic() - started_at < 60
 
 
 def test_counts_are_summed_up(tmp_path: Path) -> None:

@@ -185,13 +185,11 @@ def test_running_tasks_are_cancelled_in_each_kind_of_executor(rig: WorkerRig, wo
     ids = {name: rig.submit(name) for name in STOPPABLE}
     for id in ids.values():
         rig.wait_for_mark("begun", id, worker)
-    started_at = time.monotonic()
     for name, id in ids.items():
-        assert rig.client.cancel(id, grace=1 if name == "hold-process" else 30) == "cancelling"
+        assert rig.client.cancel(id, grace=1 if name == "hold-process" else 2 * WAIT_S) == "cancelling"
     for id in ids.values():
         rig.wait_for_mark("stopped", id, worker)
         assert rig.wait_for_task(id).state == "cancelled"
-    assert time.monotonic() - started_at < 25, "handlers that stop must not wait for the grace period"
     after = rig.submit("echo", b"on")
     assert rig.wait_for_task(after).result == b"on"
 
@@ -284,7 +282,7 @@ def test_tasks_that_outlast_the_drain_are_released_uncounted(rig: WorkerRig) -> 
 
 @pytest.mark.parametrize("type_", ["hold-process", "unstoppable", "block"])
 def test_second_signal_exits_regardless_of_the_handlers(rig: WorkerRig, type_: str) -> None:
-    worker = rig.worker()
+    worker = rig.worker("--drain", "10m", "--max-blocked", "0")
     id = rig.submit(type_, b"600")
     rig.wait_for_mark("begun", id, worker)
     worker.terminate()
@@ -292,10 +290,8 @@ def test_second_signal_exits_regardless_of_the_handlers(rig: WorkerRig, type_: s
         let_time_pass(worker, 0.3)  # The blocked event loop cannot log that the worker is draining.
     else:
         eventually("the worker is draining", lambda: "draining" in worker.tail(), worker)
-    started_at = time.monotonic()
     os.kill(worker.pid, signal.SIGINT)
     assert worker.wait(WAIT_S) == 130
-    assert time.monotonic() - started_at < 10
     if type_ != "block":
         eventually("the task is released", lambda: rig.client.get(id).state == "pending", rig.broker)
         assert rig.client.get(id).crashes == 0
