@@ -169,7 +169,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         shop.wait_for("the tasks have run", lambda: all(client.get(id).fence > fences[id] for id in fences))
         shop.wait_for_reason("diverged", paused)
 
-        # Nothing so far has ended the downgrade window. The first named limit does.
+        # Nothing so far has ended the downgrade window. After 0.4.0, the first named limit does.
         assert {read_format(node) for node in cluster.nodes} == {release.formats}
         shop.start_worker("limiting", None, deploy=3)
         allowed, blocked = run(SUBMIT_LIMITED, cluster.brokers, None).split()
@@ -205,5 +205,5 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         eventually("all nodes are caught up and idle", lambda: is_caught_up(client), cluster.nodes[0], WAIT_S)
     for node in cluster.nodes:
         node.kill()
-    assert {read_format(node) for node in cluster.nodes} == {FORMAT}
+    assert {read_format(node) for node in cluster.nodes} == {FORMAT if release is released.FOURTH else release.formats}
     assert len({read_digest(sandbox.folder, node) for node in cluster.nodes}) == 1
