@@ -1,4 +1,4 @@
-"""Metadata hook that gives ``tq-client`` a subset of tq's dependencies, with the same version constraints."""
+"""Metadata hook that gives ``tq-client`` a subset of tq's dependencies."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ class OfTq(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         tq = tomllib.loads(Path(self.root, "..", "..", "pyproject.toml").read_text("utf-8"))["project"]
         needs = {re.split("[^a-z0-9-]", line)[0]: line for line in tq["dependencies"]}
+        needs["cbor2"] = "cbor2>=5.6,<7"  # Only a broker needs the strict decoder of 6.3. See tq/model/cbor.py.
         extras = tq["optional-dependencies"]
         metadata |= {name: tq[name] for name in ("version", "requires-python", "scripts", "entry-points")}
         metadata["dependencies"] = [needs[name] for name in CLIENT]

@@ -151,6 +151,8 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
     try:
         reader = readers.pop()
     except IndexError:
+        if not HAS_STRICT_DECODER:
+            return loads_with_header_check(data, depth_max)
         file = io.BytesIO()
         reader = file, cbor2.CBORDecoder(file, max_depth=depth_max, **_STRICT).decode
     file, decode = reader
@@ -165,6 +167,37 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
         file.__init__(b"")  # type: ignore[misc]
     readers.append(reader)
     return value
+
+
+def loads_with_header_check(data: bytes, depth_max: int) -> Any:
+    """Decode one value with cbor2 5, which ``tq-client`` allows. Raise ValueError for invalid input.
+
+    That version cannot reject tags or indefinite lengths, so the headers are checked first. Map keys are not checked
+    for duplicates or collisions, so a broker, whose peers are untrusted, requires cbor2 6.
+    """
+    offset, missing = 0, [1]  # The number of items that each open container still needs.
+    while missing and offset < len(data):
+        kind, size = divmod(data[offset], 32)
+        offset += 1
+        if kind == 6 or size > 27 or len(missing) > depth_max + 1:
+            raise ValueError("not valid CBOR: it has a tag, an indefinite length or too many levels")
+        if size >= 24:
+            width = 1 << (size - 24)
+            size = int.from_bytes(data[offset : offset + width])
+            offset += width
+        missing[-1] -= 1
+        if kind in (2, 3):  # A byte string or a text string.
+            offset += size
+        elif kind in (4, 5):  # An array or a map.
+            missing.append(size if kind == 4 else 2 * size)
+        while missing and not missing[-1]:
+            missing.pop()
+    if missing or offset != len(data):
+        raise ValueError("not valid CBOR: the data is not exactly one value")
+    try:
+        return cbor2.loads(data)
+    except (cbor2.CBORError, TypeError) as error:
+        raise ValueError(f"not valid CBOR: {error}") from error
 
 
 def require_plain(value: object) -> None:
@@ -218,3 +251,8 @@ _STRICT: dict[str, Any] = {
     "allow_duplicate_keys": False,
     "strict_hashable_types": True,
 }
+try:
+    cbor2.CBORDecoder(io.BytesIO(), **_STRICT)
+    HAS_STRICT_DECODER = True
+except TypeError:
+    HAS_STRICT_DECODER = False

@@ -51,6 +51,16 @@ def test_truncated_data_is_rejected(value: Any) -> None:
             cbor.loads(raw[:end])
 
 
+@pytest.mark.parametrize("value", GOOD, ids=lambda value: repr(value)[:40])
+def test_decoder_for_cbor2_5_accepts_exactly_one_plain_value(value: Any) -> None:
+    raw = cbor.dumps(value)
+    assert cbor.loads_with_header_check(raw, CBOR_DEPTH_MAX) == value
+    tagged, indefinite, deep = b"\xd9\xd9\xf7" + raw, b"\x9f" + raw + b"\xff", b"\x81" * (CBOR_DEPTH_MAX + 1) + raw
+    for invalid in (raw[:-1], raw + b"\0", tagged, indefinite, deep):
+        with pytest.raises(ValueError):
+            cbor.loads_with_header_check(invalid, CBOR_DEPTH_MAX)
+
+
 def test_threads_do_not_share_decoders() -> None:
     """Each thread needs its own decoder, and so does a finalizer that runs during decoding."""
     raws = [cbor.dumps([number, bytes(number), {"n": [number] * 9}]) for number in range(200)]

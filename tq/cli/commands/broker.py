@@ -66,8 +66,12 @@ def run(
     """
     portability.require_unix("`tq broker`")
     from tq.config import describe_ignored_variables, load
+    from tq.errors import ConfigError
+    from tq.model import cbor
     from tq.observability import log_setup
 
+    if not cbor.HAS_STRICT_DECODER:  # This node would accept tasks that the other nodes reject.
+        raise ConfigError("cannot start a broker: cbor2 is too old. Run `pip install 'cbor2>=6.3,<7'`")
     flags = {"node.listen": listen, "node.data_dir": data_dir, "log.level": log_level, "log.format": log_format}
     # Switch to JSON before loading the configuration if possible, so that errors in it are logged as JSON too.
     if "json" in (log_format, os.environ.get("TQ_LOG__FORMAT")):
