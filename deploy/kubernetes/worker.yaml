@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 8b923468123eb5bf).
+# Generated from deploy/helm/tq by `make manifests` (checksum b2bf0eb0cd135f0b).
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -22,7 +22,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: worker
-          image: "shop" # FROM tq, with your code in /srv/tq
+          image: "shop" # FROM tq-worker, with your code in /srv/tq
           workingDir: /srv/tq
           args:
             - worker

@@ -1,5 +1,8 @@
 # docs/operations/kubernetes.md explains the installation. The brokers' resources are named after the Helm release.
 
+enabled: true # for a parent chart, whose dependency has `condition: tq.enabled`
+fullnameOverride: "" # replaces the release name everywhere; changing it later creates new, empty volumes
+
 image: tq # built from deploy/Dockerfile and pushed to your registry
 imagePullSecrets: []
 
@@ -22,12 +25,20 @@ broker:
   nodeSelector: {}
   tolerations: []
   topologySpreadConstraints: []
+  http:
+    enabled: false # serves the HTTP API and the web UI to other pods, and creates the Service NAME-http
+    hosts: [] # further host names in URLs, such as that of an Ingress
+  podTemplate: {} # merged into the pod template, as is each `podTemplate` below
+
+updater:
+  podTemplate: {}
 
 # One Deployment for each entry, named after its key.
 workers: {}
 #  shop-worker:
-#    image: shop          # required: FROM tq, with your code in /srv/tq
-#    app: shop.tasks:app  # required
+#    image: shop          # required: FROM tq-worker, with your code in /srv/tq
+#    app: shop.tasks:app  # required, unless `command` needs no app
+#    command: [python, manage.py, tq_worker] # replaces `tq worker`, and receives the same arguments
 #    secret: shop-worker  # the Secret with ca.pem and worker.key; defaults to the entry's key
 #    replicas: 2
 #    queues: [mail]       # defaults to the queues of the app's tasks
@@ -39,6 +50,7 @@ workers: {}
 #    resources: {}
 #    nodeSelector: {}
 #    tolerations: []
+#    podTemplate: {}
 #    autoscaling:         # replaces `replicas`; needs KEDA, `queues` and monitoring.prometheusUrl
 #      minReplicas: 1
 #      maxReplicas: 10    # required
@@ -49,9 +61,11 @@ backup:
   claim: "" # an existing PersistentVolumeClaim that receives the backups
   schedule: "0 3 * * *" # in UTC
   keep: 7 # older backups are deleted after each successful one
+  podTemplate: {}
 
 # Stops all brokers, and starts a pod in which you can run `tq restore`.
 restore: false
+restorePodTemplate: {}
 
 monitoring:
   enabled: false # creates PodMonitors for the Prometheus Operator

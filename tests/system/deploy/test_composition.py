@@ -158,3 +158,14 @@ def test_prometheus_sees_all_nodes(composition: Composition) -> None:
         "three brokers and the worker are up",
         lambda: json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"][0]["value"][1] == "4",
     )
+
+
+def test_worker_image_keeps_its_code_out_of_volumes() -> None:
+    with Podman() as podman:
+        options = f"--build-arg=BASE={podman.base()}", "--format=docker", "--target=worker"
+        base = podman.build("localhost/tq-worker", ROOT / "deploy" / "Dockerfile", *options)
+        image = podman.build("localhost/tq-shop", f"FROM {base}\nCOPY tq/samples.py shop.py")
+        assert not json.loads(podman("image", "inspect", image))[0]["Config"].get("Volumes")
+        program = "import shop; print(shop.__file__)"
+        file = podman("run", "--rm", "--network=none", "--entrypoint=python3", image, "-c", program)
+    assert file.strip() == "/srv/tq/shop.py"

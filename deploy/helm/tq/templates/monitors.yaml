@@ -1,5 +1,5 @@
 {{- if .Values.monitoring.enabled }}
-{{- $name := .Release.Name }}
+{{- $name := include "tq.name" . }}
 {{- if contains "worker" .Values.monitoring.job }}
 {{- fail (printf "monitoring.job (%s) must not contain \"worker\", because the alerts recognize workers by that word." .Values.monitoring.job) }}
 {{- end }}

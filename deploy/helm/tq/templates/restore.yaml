@@ -1,7 +1,11 @@
 {{- if .Values.restore }}
-{{- $name := .Release.Name }}
 apiVersion: v1
 kind: Pod
+{{- include "tq.override" (list (include "tq.restorePod" .) .Values.restorePodTemplate) | nindent 0 }}
+{{- end }}
+
+{{- define "tq.restorePod" }}
+{{- $name := include "tq.name" . }}
 metadata: {name: {{ $name }}-restore, labels: {app: {{ $name }}-restore}}
 spec:
   restartPolicy: Never

@@ -1,4 +1,4 @@
-{{- $brokers := .Release.Name }}
+{{- $brokers := include "tq.name" . }}
 {{- $name := printf "%s-updater" $brokers }}
 {{- $program := .Files.Get "files/updater.py" }}
 apiVersion: v1
@@ -35,27 +35,7 @@ metadata: {name: {{ $name }}, labels: {app: {{ $name }}}}
 spec:
   selector: {matchLabels: {app: {{ $name }}}}
   template:
-    metadata:
-      labels: {app: {{ $name }}}
-      annotations: {checksum/program: {{ sha256sum $program | quote }}}
-    spec:
-      serviceAccountName: {{ $name }}
-      {{- include "tq.pod" . | nindent 6 }}
-      {{- include "tq.placement" (pick .Values.broker "nodeSelector" "tolerations") }}
-      containers:
-        - name: updater
-          image: {{ .Values.image | quote }}
-          command: [python3, /etc/tq/updater.py, {{ $brokers }}]
-          securityContext:
-            {{- include "tq.containerSecurity" . | nindent 12 }}
-            readOnlyRootFilesystem: true
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: program, mountPath: /etc/tq, readOnly: true}
-      volumes:
-        - name: program
-          configMap: {name: {{ $name }}}
+    {{- include "tq.override" (list (include "tq.updaterPod" .) (.Values.updater).podTemplate) | nindent 4 }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -65,3 +45,29 @@ data:
     {{- range splitList "\n" (trim $program) }}
 {{ if . }}    {{ . }}{{ end }}
     {{- end }}
+
+{{- define "tq.updaterPod" }}
+{{- $brokers := include "tq.name" . }}
+{{- $name := printf "%s-updater" $brokers }}
+metadata:
+  labels: {app: {{ $name }}}
+  annotations: {checksum/program: {{ .Files.Get "files/updater.py" | sha256sum | quote }}}
+spec:
+  serviceAccountName: {{ $name }}
+  {{- include "tq.pod" . | nindent 2 }}
+  {{- include "tq.placement" (pick .Values.broker "nodeSelector" "tolerations") }}
+  containers:
+    - name: updater
+      image: {{ .Values.image | quote }}
+      command: [python3, /etc/tq/updater.py, {{ $brokers }}]
+      securityContext:
+        {{- include "tq.containerSecurity" . | nindent 8 }}
+        readOnlyRootFilesystem: true
+      resources:
+        requests: {cpu: 10m, memory: 32Mi}
+      volumeMounts:
+        - {name: program, mountPath: /etc/tq, readOnly: true}
+  volumes:
+    - name: program
+      configMap: {name: {{ $name }}}
+{{- end }}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
+from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
@@ -116,3 +118,55 @@ def test_invalid_value_is_rejected(values: dict[str, Any], named: str) -> None:
     with pytest.raises(subprocess.CalledProcessError) as caught:
         render(values)
     assert named in caught.value.stderr
+
+
+def test_pod_template_is_merged_into_each_workload() -> None:
+    def override(container: str) -> dict[str, Any]:
+        mount = {"name": container, "volumeMounts": [{"name": "extra", "mountPath": "/extra"}], "livenessProbe": None}
+        volumes = [{"name": "extra", "emptyDir": {}}]
+        spec = {"serviceAccountName": "own", "volumes": volumes, "containers": [mount]}
+        return {"metadata": {"annotations": {"team": "web"}}, "spec": spec}
+
+    values = {
+        "broker": {"podTemplate": override("broker"), "http": {"enabled": True}},
+        "updater": {"podTemplate": override("updater")},
+        "workers": {"mail": {**WORKER, "podTemplate": override("worker")}},
+        "backup": {"enabled": True, "claim": "backups", "podTemplate": override("backup")},
+        "restore": True,
+        "restorePodTemplate": override("restore"),
+    }
+    documents = render(values)
+    for document in documents.values():
+        kubernetes_validate.validate(document, "1.35", strict=True)
+    workloads = [documents[name] for name in ("StatefulSet tq", "Deployment tq-updater", "Deployment mail")]
+    workloads.append(documents["CronJob tq-backup"]["spec"]["jobTemplate"])
+    for pod in [documents["Pod tq-restore"], *(workload["spec"]["template"] for workload in workloads)]:
+        (container,) = pod["spec"]["containers"]
+        volumes = [volume["name"] for volume in pod["spec"]["volumes"]]
+        assert (pod["metadata"]["annotations"]["team"], pod["spec"]["serviceAccountName"]) == ("web", "own")
+        assert volumes.index("extra") > 0
+        assert [mount["name"] for mount in container["volumeMounts"]].index("extra") > 0
+        assert "livenessProbe" not in container
+
+
+def test_command_receives_the_workers_options() -> None:
+    variable = {"name": "TQ_BROKERS", "valueFrom": {"secretKeyRef": {"name": "site", "key": "brokers"}}}
+    template = {"spec": {"containers": [{"name": "worker", "env": [variable]}]}}
+    worker = {"image": "site", "command": ["python", "manage.py", "tq_worker"], "podTemplate": template}
+    (container,) = render({"workers": {"site": worker}})["Deployment site"]["spec"]["template"]["spec"]["containers"]
+    assert container["command"] == worker["command"]
+    assert container["args"] == ["--metrics=0.0.0.0:9191", "--concurrency=4", "--drain=25"]
+    assert container["env"][0] == variable
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_chart_works_as_a_dependency(is_enabled: bool, tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts" / "tq")
+    dependency = {"name": "tq", "version": "*", "condition": "tq.enabled"}
+    chart = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(chart))
+    values = {**EVERY_VALUE, "enabled": is_enabled, "fullnameOverride": "jobs"}
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump({"tq": values}))
+    text = subprocess.run(["helm", "template", "site", tmp_path], capture_output=True, text=True, check=True).stdout
+    expected = list(render(EVERY_VALUE, "jobs").values()) if is_enabled else []
+    assert list(filter(None, yaml.safe_load_all(text))) == expected

@@ -16,6 +16,7 @@ import yaml
 
 from tests.system.deploy.kubernetes.installation import UPGRADE, Installation
 from tests.system.deploy.kubernetes.manifests import render
+from tests.system.deploy.kubernetes.sources import documented
 from tq import Client
 
 pytestmark = pytest.mark.timeout(1_800)
@@ -249,3 +250,18 @@ def test_prometheus_scrapes_the_pods_and_reports_the_backlog(real: Installation)
         real.eventually("the backlog is unknown without a leader", lambda: query(backlog) == [])
     finally:
         real.plane.network.remove(host)
+
+
+def test_http_api_is_served_under_the_documented_names(real: Installation) -> None:
+    (_language, commands), *_ = documented("Installation")
+    real.run(commands.replace("--later=", "--later=tq-http --later="))
+    template = {"metadata": {"annotations": {"team": "web"}}}
+    real.set_values({"broker": {"http": {"enabled": True}, "podTemplate": template}})
+    real.follow("Installation", 1, 2)
+    curl = "curl --silent --output /dev/null --write-out %{http_code} --cacert cluster/ca.pem --connect-to ::tq-1.tq:"
+    key = '--header "Authorization: Bearer $(cat cluster/tq-0.tq/admin.key)"'
+    for host in ("tq-1.tq", "tq-http"):
+        assert [real.run(f"{curl} {option} https://{host}:8080/api/v1/queues") for option in (key, "")] == [
+            "200",
+            "401",
+        ]
