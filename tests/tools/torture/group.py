@@ -22,8 +22,6 @@ from tq.system import RealClock, RealDisk
 SETTINGS = {
     "leases": {"lease_ms": 2_000, "heartbeat_ms": 500, "session_ms": 2_000, "crashes_max": 20},
     "limits": {"disk_free_min_bytes": 0},
-    # A round checks its tasks before this time has passed, and retention purges them during later rounds.
-    "retention": {"finished_keep_ms": 600_000, "dead_keep_ms": 600_000, "tombstone_keep_ms": 600_000},
     "log": {"level": "info", "format": "text"},
 }
 LOG_KEEP_BYTES = 1 << 20  # a few seconds of log, so that a longer outage requires a snapshot

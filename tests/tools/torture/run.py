@@ -75,7 +75,7 @@ class Report:
     call_seconds_max: float = 0.0
     call_seconds_max_all: float = 0.0  # only of processes that have all addresses
     healed_seconds_max: float = 0.0
-    retained: int = 0  # the tasks of all kinds that retention has not purged
+    purged: int = 0  # by retention. This is a lower bound, because a node's counters restart with it.
     snapshots: int = 0
     state: str = ""
     breaches: list[Violation] = attrs.field(factory=list)
@@ -106,7 +106,7 @@ class Report:
         yield f"{self.changes.total()} membership changes: {_format_counts(self.changes)}"
         if self.changes:
             yield f"faults during membership changes: {self.faults_during_changes}"
-        yield f"ends: {_format_counts(self.states)} · {self.retained} tasks still retained"
+        yield f"ends: {_format_counts(self.states)} · retention purged at least {self.purged} child tasks"
         yield f"orders: {_format_counts(self.orders)}"
         yield f"documents: {_format_counts(self.documents)}"
         yield f"answers: {_format_counts(self.answers)}"
@@ -222,7 +222,8 @@ class _Round:
             ids = sorted({submit.id for submit in self._history().submits})
             read_ends(client, Recorder(self._folder, f"{self._name}-ends"), ids)
             self._check_orders(client)
-            self._report.retained = sum(client.stats()["tasks"].values())
+            events = {(queue, event): count for queue, event, count in client.stats()["events"]}
+            self._report.purged = max(self._report.purged, events.get((PARTS, "purged"), 0))
             return self._history()
 
     def _check_orders(self, client: Client) -> None:
