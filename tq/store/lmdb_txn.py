@@ -1,7 +1,8 @@
 """The LMDB store's write transaction, which adds and verifies the row checksums of ``lmdb_rows.py``.
 
 A corrupt key hides its row, and can misdirect the search for another row. In both cases, the binary search ends next to
-the corrupt row. An operation that finds no row, or the end of a range, therefore verifies the rows on both sides.
+the corrupt row. An operation that finds no row, or the end of a range, therefore verifies the rows on both sides. So
+does an insertion, because a new row could separate the corrupt one from the place where later searches end.
 
 Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
 methods. Scans can share it, because they finish before any other call moves it. The frequent reads test a
@@ -182,10 +183,14 @@ class LmdbTxn:
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Write a row, and add its size to the estimate of how much the next commit must write."""
-        if self.has_checksums:
-            value += pack_checksum(crc32c(key + value, table))
+        put = self._puts[table]
         try:
-            self._puts[table](key, value)
+            if not self.has_checksums:
+                put(key, value)
+            elif put(key, stored := value + pack_checksum(crc32c(key + value, table)), overwrite=False):
+                self._verify_inserted(table, [key])
+            else:
+                put(key, stored)
         except lmdb.Error as error:
             self._fail(error, table, key)
         self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
@@ -194,7 +199,13 @@ class LmdbTxn:
         """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
         pairs = list(pairs)
         try:
-            self._cursors[table].putmulti(lmdb_rows.add_checksums(table, pairs) if self.has_checksums else pairs)
+            if not self.has_checksums:
+                self._cursors[table].putmulti(pairs)
+            elif pairs:
+                row_count = self.count(table)
+                self._cursors[table].putmulti(lmdb_rows.add_checksums(table, pairs))
+                if self.count(table) != row_count:
+                    self._verify_inserted(table, sorted(dict(pairs)))
         except lmdb.Error as error:
             self._fail(error, table, b"")
         self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
@@ -263,6 +274,19 @@ class LmdbTxn:
                     self._large_neighbours.clear()
                 self._large_neighbours.add((table, key))
         return key
+
+    def _verify_inserted(self, table: Table, keys: list[bytes]) -> None:
+        """Verify the rows around each run of adjacent rows that were just written. ``keys`` must ascend."""
+        cursor, remaining = self._cursors[table], iter(keys)
+        expected = next(remaining, None)
+        while expected is not None:
+            if not self._seek(table, expected) or cursor.key() != expected:
+                raise build_order_error(table)
+            for key in cursor.iternext(values=False):
+                if key != expected:
+                    self._verify_neighbour(table)
+                    break
+                expected = next(remaining, None)
 
     def _verify_gap(self, table: Table, key: bytes) -> bytes | None:
         """Verify the rows around a key that was not found. Return the next key, or None at the end of the table."""

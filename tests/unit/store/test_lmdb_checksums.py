@@ -123,3 +123,19 @@ def test_reader_returns_only_true_rows_and_reports_every_loss(data: Path) -> Non
             assert has_loss or rows == list(ROWS.items())
             losses += has_loss
     assert losses > 20
+
+
+@pytest.mark.parametrize("batch_rows", [1, 10, 100])
+def test_new_rows_cannot_hide_a_corrupt_key(data: Path, batch_rows: int) -> None:
+    intact = corruption.store_file(data).read_bytes()
+    new_rows = [(b"key %03d" % number, b"new") for number in range(300, 400)]
+    for key in list(ROWS)[-20:]:
+        corruption.store_file(data).write_bytes(intact)
+        corruption.flip(data, key + ROWS[key], 0, 0x80)
+        with open_store(data) as store, pytest.raises(DataDamaged):  # noqa: PT012 - either operation may notice
+            for start in range(0, len(new_rows), batch_rows):
+                if batch_rows == 1:
+                    store.txn.put(SPECS, *new_rows[start])
+                else:
+                    store.txn.put_many(SPECS, new_rows[start : start + batch_rows])
+            store.txn.get(SPECS, key)
