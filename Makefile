@@ -17,6 +17,7 @@ KIND ?=
 LINKS ?=
 HOSTS ?=
 RETRY ?=
+QUICK ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
 FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/manual/test_readme.py tests/integration/cluster/tasks/test_app.py
@@ -25,7 +26,12 @@ SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
-		workers/test_worker.py workers/test_worker_lifecycle.py) --ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
+		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py) \
+	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
+# These use the interpreter's frames, bytecode and annotations.
+QUICK_WORKER_TESTS := -m 'not (slow or hypothesis)' tests/unit/runtime tests/unit/app/durable tests/unit/app/serialization \
+	$(addprefix tests/unit/worker/,lifecycle test_health.py test_resources.py executors/test_threads.py) \
+	$(addprefix tests/integration/cluster/,tasks/test_app.py workers/test_timeout_stress.py)
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 # Hypothesis adds its marker to every property test.
@@ -35,7 +41,7 @@ SLOW_MARKERS := slow or hypothesis
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers kubernetes manifests celery-guide platforms release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-compat test-release test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers kubernetes manifests celery-guide platforms release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -74,14 +80,20 @@ cluster-down: $(INSTALLED_TQ)  ## stop the three nodes
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
 	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
 
-test-slow: $(INSTALLED) $(INSTALLED_SDKS)  ## run all other tests: slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
+test-slow: $(INSTALLED) $(INSTALLED_SDKS)  ## run the slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
 	$(PYTEST) --numprocesses=2 -m '$(SLOW_MARKERS)' $(FAST_TESTS) $(FAILOVER_TEST)
-	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) $(RETRY_FAILED)
+	$(PYTEST) --numprocesses=4 -m 'not release' $(SLOW_TESTS) $(RETRY_FAILED)
 
-test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [RETRY=1]
-	$(PYTEST) --numprocesses=3 $(WORKER_TESTS) $(RETRY_FAILED)
+test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
+	$(PYTEST) --numprocesses=3 $(if $(QUICK),$(QUICK_WORKER_TESTS),$(WORKER_TESTS)) $(RETRY_FAILED)
 
-test-all: test test-slow  ## run every test
+test-compat: $(INSTALLED)  ## run the previous release's own tests against the current code [QUICK=1]
+	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
+
+test-release: $(INSTALLED) $(INSTALLED_SDKS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
+	$(PYTEST) --numprocesses=4 -m release $(SLOW_TESTS) $(RETRY_FAILED)
+
+test-all: test test-slow test-release test-compat  ## run every test
 
 check: $(INSTALLED)  ## check types, lint rules and formatting
 	$(BIN)/python -m mypy
@@ -152,7 +164,7 @@ platforms: $(INSTALLED)  ## check types and the availability of wheels for macOS
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check uv
 	$(BIN)/python -m tests.tools.platforms
 
-release: $(INSTALLED)  ## build the packages in dist/, and test them with each supported Python version
+release: $(INSTALLED)  ## build the packages in dist/, test them with each supported Python version, and run the tests that CI leaves out
 	$(BIN)/python -m tests.tools.release
 
 clean:  ## remove the virtual environment, build output and tool caches

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support import fork_server
 from tests.support.completeness import CompletenessCheck
+from tests.support.release_only import is_release_only
 from tq.bench import processes
 
 FIRST_MODULES = (
@@ -34,6 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
     os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
+    config.addinivalue_line("markers", "release: runs in `make test-release` instead of CI")
     processes.spawn = fork_server.spawn
     if hasattr(config, "workerinput"):
         # A port that is free now may be meant for a broker that another worker is about to start.
@@ -57,5 +59,9 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+    for item in filter(is_release_only, items):  # This must precede the selection by `-m`.
+        item.add_marker("release")
     items.sort(key=lambda item: (not item.nodeid.startswith(FIRST_MODULES), item.nodeid.startswith(LAST_MODULES)))
+    yield

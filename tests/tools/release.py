@@ -2,8 +2,8 @@
 
 A release needs a clean working tree and a dated changelog entry. Each archive is installed into a new virtual
 environment for every supported Python version, and runs a task that tq-client submits from another environment.
-The worker and durable execution tests also run with each version. SHA256SUMS is written last, so its absence means
-that something failed.
+The worker and durable execution tests also run with each version, followed by the tests that CI leaves out.
+SHA256SUMS is written last, so its absence means that something failed.
 """
 
 from __future__ import annotations
@@ -131,6 +131,8 @@ def main() -> None:
             print(f"{archive.name} with {python.name}", flush=True)
             try_out(python, archive, client, version)
         run_worker_tests(python)
+    # With CI set, a test that lacks a program fails instead of being skipped.
+    subprocess.run(["make", "test-release", "test-compat", "RETRY=1", "QUICK=", "CI=true"], cwd=ROOT, check=True)
     sums = [f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n" for archive in [*archives, client]]
     (DIST / "SHA256SUMS").write_text("".join(sums))
     print(f"{revision()} is {version}: {DIST}")

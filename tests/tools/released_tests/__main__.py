@@ -19,6 +19,7 @@ import pytest
 from tests.integration.upgrade import released
 from tests.tools import retry
 from tests.tools.released_tests import differences, selection
+from tq.revision import revision
 
 
 def prepare(directory: Path, commit: str) -> None:
@@ -26,6 +27,7 @@ def prepare(directory: Path, commit: str) -> None:
     released.unpack(directory, commit, ".")
     shutil.rmtree(directory / "tq")
     shutil.copytree(released.ROOT / "tq", directory / "tq")
+    (directory / "tq" / "revision.txt").write_text(revision() or "")  # The copy is outside the repository.
 
 
 def run_tests(directory: Path, arguments: Sequence[str]) -> list[str]:

@@ -1,0 +1,20 @@
+"""The tool that runs a release's tests against the current code."""
+
+from tests.integration.upgrade.released import PREVIOUS
+from tests.tools.released_tests.__main__ import prepare, run_tests
+from tests.tools.released_tests.differences import find_obsolete, find_unlisted, listed_tests
+
+
+def test_listing_a_file_or_a_test_excuses_no_other_test():
+    failed = ["a.py::test_b[1]", "a.py::test_b_too", "c.py", "d.py::test_e"]
+    listed = {"a.py::test_b", "c.py", "d.py"}
+    assert find_unlisted(failed, listed) == ["a.py::test_b_too", "d.py::test_e"]
+    assert find_obsolete(failed, listed) == ["d.py"]
+
+
+def test_changed_default_is_reported(tmp_path):
+    prepare(tmp_path, PREVIOUS.commit)
+    with (tmp_path / "tq" / "limits.py").open("a") as limits:
+        limits.write("LEASE_MS_DEFAULT += 1_000\n")
+    unlisted = find_unlisted(run_tests(tmp_path, ["tests/unit/test_config.py"]), listed_tests(PREVIOUS.commit))
+    assert "tests/unit/test_config.py::test_values_are_plain_types" in unlisted

@@ -1,0 +1,29 @@
+"""Selects the tests that ``make release`` runs instead of CI, which has 30 minutes. They get the ``release`` marker."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.upgrade.released import PREVIOUS, Release
+
+PATHS = (
+    # The benchmarks and demonstrations.
+    "tests/integration/cluster/tools/test_bench.py",
+    "tests/integration/cluster/tools/test_cluster_commands.py",
+    "tests/integration/cluster/tools/test_demo.py",
+    "tests/integration/cluster/tools/test_zones.py",
+    # Deployments. CI still checks the files in deploy/, and runs the torture test in network namespaces.
+    "tests/integration/cluster/web/test_http_proxies.py",
+    "tests/system/deploy/kubernetes/test_processes.py",
+    "tests/system/deploy/test_bootstrap.py",
+    "tests/system/deploy/test_kubernetes_restore.py",
+    "tests/system/hosts/",
+    # An upgrade from an older release that has no parameter for it.
+    "tests/integration/upgrade/test_outbox.py",
+)
+
+
+def is_release_only(item: pytest.Item) -> bool:
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    runs_older_release = any(isinstance(value, Release) and value != PREVIOUS for value in parameters)
+    return runs_older_release or item.nodeid.startswith(PATHS)
