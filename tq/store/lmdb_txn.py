@@ -204,8 +204,12 @@ class LmdbTxn:
             elif pairs:
                 row_count = self.count(table)
                 self._cursors[table].putmulti(lmdb_rows.add_checksums(table, pairs))
-                if self.count(table) != row_count:
-                    self._verify_inserted(table, sorted(dict(pairs)))
+                if added := self.count(table) - row_count:
+                    written = dict(pairs)
+                    self._verify_inserted(table, sorted(written))
+                    # A misdirected replacement adds a second row with the same key, and leaves the old value.
+                    if added < len(written) and self.get_many(table, written) != written:
+                        raise build_order_error(table)
         except lmdb.Error as error:
             self._fail(error, table, b"")
         self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
@@ -282,11 +286,14 @@ class LmdbTxn:
         while expected is not None:
             if not self._seek(table, expected) or cursor.key() != expected:
                 raise build_order_error(table)
+            previous = expected
             for key in cursor.iternext(values=False):
                 if key != expected:
+                    if key <= previous or (expected is not None and key > expected):
+                        raise build_order_error(table)
                     self._verify_neighbour(table)
                     break
-                expected = next(remaining, None)
+                previous, expected = key, next(remaining, None)
 
     def _verify_gap(self, table: Table, key: bytes) -> bytes | None:
         """Verify the rows around a key that was not found. Return the next key, or None at the end of the table."""

@@ -6,6 +6,7 @@ import random
 import re
 from collections.abc import Callable
 from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -139,3 +140,20 @@ def test_new_rows_cannot_hide_a_corrupt_key(data: Path, batch_rows: int) -> None
                 else:
                     store.txn.put_many(SPECS, new_rows[start : start + batch_rows])
             store.txn.get(SPECS, key)
+
+
+@pytest.mark.parametrize("mask", [0x40, 0x80], ids=["lower", "higher"])
+def test_corrupt_key_cannot_silently_misplace_a_part_of_a_batch(tmp_path: Path, mask: int) -> None:
+    old = {b"key %012d" % number: b"old" * 7 for number in range(0, 2_100, 7)}
+    with open_store(tmp_path) as store:
+        store.add_checksums_if_small()
+        store.txn.put_many(SPECS, old.items())
+        store.checkpoint(9)
+    intact = corruption.store_file(tmp_path).read_bytes()
+    for key, start in product(list(old)[45:60], range(295, 310)):
+        new = {b"key %012d" % number: b"n" for number in range(start, start + 60)}
+        corruption.store_file(tmp_path).write_bytes(intact)
+        corruption.flip(tmp_path, key + old[key], 0, mask)
+        with open_store(tmp_path) as store, suppress(DataDamaged):
+            store.txn.put_many(SPECS, new.items())
+            assert store.txn.count(SPECS) == len(old | new)
