@@ -79,6 +79,7 @@ nav:
       - docs/reference/http.md
       - docs/reference/lifecycle.md
       - docs/reference/tasks.md
+      - docs/reference/declarations.md
       - docs/reference/limits.md
       - docs/reference/workers.md
       - docs/reference/client.md

@@ -127,6 +127,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
         "tq.model.divergence", "tq.model.explain_facts", "tq.model.batches", "tq.model.named_limits", "tq.model.positions", "tq.model.views",
         "tq.model.handover_record", "tq.model.hooks", "tq.model.notices", "tq.model.value_record",
+        "tq.model.declared_options", "tq.model.manifest",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -252,7 +253,7 @@ CORE = [
     "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py", "tq/model/handover_record.py",
     "tq/model/signal_record.py", "tq/model/divergence.py", "tq/model/explain_facts.py", "tq/model/positions.py",
     "tq/model/named_limits.py", "tq/model/names.py", "tq/model/batches.py", "tq/model/hooks.py", "tq/model/value_record.py",
-    "tq/util/quantities.py",
+    "tq/model/declared_options.py", "tq/model/manifest.py", "tq/util/quantities.py",
     "tq/protocol/*", "tq/statemachine/*",
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
     "tq/raft/node.py", "tq/raft/commit_queue.py", "tq/raft/candidate.py",
@@ -324,6 +325,9 @@ OTHER_LIBRARIES_PRIVATE_NAMES = {
 """The private names of other libraries that an integration imports or looks up by a string."""
 
 NAMED_TUPLE_MEMBERS = {"_replace", "_asdict", "_fields", "_field_defaults", "_make"}
+PACKAGE_PRIVATE_MEMBERS = {"_build_manifest", "_concurrency_key", "_publishes_options"}
+"""Members of public classes that other parts of tq use. Their underscore keeps them out of the public API."""
+
 BROAD_EXCEPTIONS = {"Exception", "BaseException"}
 
 
@@ -460,7 +464,7 @@ def check_private_access(source: Source) -> Iterator[str]:
         if (
             not isinstance(node, ast.Attribute)
             or not re.match(r"_[a-z]", node.attr)
-            or node.attr in NAMED_TUPLE_MEMBERS
+            or node.attr in NAMED_TUPLE_MEMBERS | PACKAGE_PRIVATE_MEMBERS
         ):
             continue
         owner = node.value.id if isinstance(node.value, ast.Name) else ast.unparse(node.value)
@@ -485,7 +489,9 @@ def check_runtime_internals(source: Source) -> Iterator[str]:
             names = _names_in_strings(node)
             found += [(node.lineno, name) for name in names if _is_private(name) or INTERNAL_ATTRIBUTE.fullmatch(name)]
     for line, name in found:
-        if name not in NAMED_TUPLE_MEMBERS | OTHER_LIBRARIES_PRIVATE_NAMES.get(source.path, set()):
+        if name not in NAMED_TUPLE_MEMBERS | PACKAGE_PRIVATE_MEMBERS | OTHER_LIBRARIES_PRIVATE_NAMES.get(
+            source.path, set()
+        ):
             yield f"{source.path}:{line}: {name} is an internal; use it in tq/runtime/, with a probe and a fallback"
 
 

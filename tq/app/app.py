@@ -17,6 +17,7 @@ from tq.app.batch import BatchDecorator, BatchDefinition, BatchInvoker, BatchTas
 from tq.app.call_limits import CallLimits
 from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
+from tq.app.declarations import describe_task
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
 from tq.app.hooks import FinalState, Finished, Hook, HookInvoker, HookOptions
@@ -42,8 +43,10 @@ from tq.client.operations.outbox import SUBMIT_METHODS, call_and_await_writes, c
 from tq.client.operations.schedules import CronSpec
 from tq.client.redirect_hooks import REDIRECT_HOOKS
 from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
+from tq.client.validation import check_bool
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.model.hooks import HOOK_STATES, HookDeclaration
+from tq.model.manifest import Manifest
 from tq.net.options import Key, Pins
 from tq.util.interrupt_safe import new_lock
 from tq.worker.handlers import Executor, Handlers, resource_decorator
@@ -101,9 +104,11 @@ class App(CopiedByReference):
         timeout: The maximum duration of a request to the broker, in seconds. Defaults to 30.
         unreachable_timeout: The number of seconds after which a request fails if no broker is reachable. By default,
             the request keeps trying until its timeout.
+        publish_options: Whether the app's workers publish each task's declared queue, retry policy, time limits and
+            keys. The broker then applies them to every submission that omits them, such as one over HTTP.
 
     Raises:
-        InvalidRequest: ``brokers`` is neither a string nor a list of strings.
+        InvalidRequest: ``brokers`` is neither a string nor a list of strings, or ``publish_options`` is not a boolean.
 
     Example:
         ```python
@@ -135,7 +140,9 @@ class App(CopiedByReference):
         resources: Mapping[str, Callable[..., Any]] | None = None,
         timeout: float = TIMEOUT_DEFAULT,
         unreachable_timeout: float | None = None,
+        publish_options: bool = False,
     ) -> None:
+        self._publishes_options = check_bool("publish_options", publish_options)
         self.codec = codec or JsonCodec()
         self.worker_middleware = list(worker_middleware)
         self.resources = dict(resources or {})
@@ -519,7 +526,14 @@ class App(CopiedByReference):
         return [hook.declaration() for hook in self._hooks.values()]
 
     def limit(
-        self, name: str, /, *, rate: str | None = None, concurrency: int | None = None, quota: str | None = None
+        self,
+        name: str,
+        /,
+        *,
+        rate: str | None = None,
+        concurrency: int | None = None,
+        quota: str | None = None,
+        once: bool = False,
     ) -> Limit:
         """Declare a limit that tasks and steps share across all queues and workers.
 
@@ -531,12 +545,14 @@ class App(CopiedByReference):
             rate: The units per period, spread evenly, such as ``"100/s"``, ``"4750/m"`` or ``"100/s burst 20"``.
             concurrency: The number of tasks and steps that may run at the same time.
             quota: The units per fixed UTC period, which may all be used immediately, such as ``"1000/d"``.
+            once: Whether the quota is charged only for a task's first start, so that retries, snoozes and crashes are
+                free. Steps and batch tasks cannot use such a quota.
 
         Returns:
             A ``Limit`` for the ``limits`` option of tasks and steps.
 
         Raises:
-            InvalidRequest: The name or value is invalid, or there is not exactly one value.
+            InvalidRequest: The name or value is invalid, there is not exactly one value, or ``once`` has no quota.
             ConfigError: The app has already declared this name with another value.
 
         Example:
@@ -548,12 +564,23 @@ class App(CopiedByReference):
             def summarize(tenant: str, text: str) -> str: ...
             ```
         """
-        return self._limits.declare(name, {"rate": rate, "concurrency": concurrency, "quota": quota})
+        return self._limits.declare(name, {"rate": rate, "concurrency": concurrency, "quota": quota}, once=once)
 
     @property
     def limit_declarations(self) -> list[list[str]]:
         """The name, kind and value of each declared limit, in the form that a worker sends to the broker."""
-        return self._limits.declarations()
+        return [limit.to_wire() for limit in self._limits.declarations()]
+
+    def _build_manifest(self, *, has_schedules: bool) -> Manifest:
+        """Return everything that a worker of this app declares to the cluster."""
+        tasks = [describe_task(name, task.chosen) for name, task in self._tasks.items()]
+        return Manifest(
+            tasks=[*tasks, *[hook.describe() for hook in self._hooks.values()]],
+            limits=self._limits.declarations(),
+            hooks=self.hook_declarations,
+            schedules=self.cron_plans() if has_schedules else (),
+            publishes_options=self._publishes_options,
+        )
 
     def promise(self, name: str, type: type[R], /, **options: Unpack[PromiseOptions]) -> Promise[R]:
         """Declare a promise: a value that a person or another program supplies later, such as an approval.

@@ -15,10 +15,11 @@ from typing import Any, Final, Generic, Protocol, TypeVar, Union, get_args, get_
 
 from tq import limits
 from tq.app.arguments import Parameters, keyword_parameters
+from tq.app.declarations import require_limits
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.interfaces import AppInterface
-from tq.app.invoke import TaskInvoker, require_limits
-from tq.app.limit import about
+from tq.app.invoke import TaskInvoker
+from tq.app.limit import about, reject_once
 from tq.app.serialization.codecs import Codec, Hints
 from tq.app.serialization.numpy_scalars import from_array
 from tq.app.serialization.resolve_hints import resolve_hints
@@ -168,6 +169,7 @@ def make_rule(task: BoundTask[..., Any], size: Any, wait: Any) -> BatchRule:
     if error is not None:
         raise about(f"batch task {task.name}", error)
     declared = () if task.call_limits is None else task.call_limits.limits
+    reject_once(f"batch task {task.name}", declared)
     summed = sorted(limit.name for limit in declared if limit.cost_option is not None)
     return BatchRule(size, math.ceil(seconds * 1000), tuple(summed))
 

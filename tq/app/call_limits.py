@@ -25,6 +25,8 @@ class CallLimits:
         self._owner = owner
         self._parameters = parameters
         self.limits = to_limits(owner, limits)
+        self.samples = {use.name: use for use in self.sample_uses()}
+        self.slot_names = {limit.name for limit in self.limits if limit.kind == "concurrency"}
         _check_counts(owner, self.sample_uses())
 
     def sample_uses(self) -> Uses:

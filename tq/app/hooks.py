@@ -14,19 +14,22 @@ import attrs
 
 from tq import limits
 from tq.app.call_limits import CallLimits
+from tq.app.declarations import describe_limits
 from tq.app.definition import BadArguments, Definition
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import remote_error
-from tq.app.interfaces import AppInterface
+from tq.app.interfaces import AppInterface, codecs_of
 from tq.app.invoke import Arguments, TaskInvoker
 from tq.app.limit import Limit
 from tq.app.options import EXECUTION_OPTIONS, ErrorMatcher, static_spec_fields
 from tq.app.serialization.codecs import Codec, Hints
-from tq.app.serialization.custom_codecs import guarded
+from tq.app.serialization.custom_codecs import ResultDecoder, guarded
 from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import UnresolvedHint
 from tq.app.streams import PartPublisher
 from tq.app.task import BoundTask
+from tq.app.workflows.parent_results import ParentResults, result_parameters
+from tq.app.workflows.result_conversion import ResultConverter
 from tq.client.models import TaskInfo
 from tq.client.specs import TaskSpec, encode
 from tq.client.sync_client import Client
@@ -34,8 +37,11 @@ from tq.client.task_records import Retry
 from tq.client.validation import check_text
 from tq.errors import ConfigError, InvalidRequest, NotFound, PayloadTooLarge, RemoteError
 from tq.model.enums import CRON_HEADER, NO_FAILURE
+from tq.model.exported_history import ExportedHistory
 from tq.model.hooks import HookDeclaration, check_states, check_template, read_watched_id
+from tq.model.manifest import TaskDeclaration
 from tq.model.task_spec import check_name
+from tq.worker.attempts.inputs import Inputs
 from tq.worker.context import Context
 
 R_co = TypeVar("R_co", covariant=True)
@@ -96,6 +102,7 @@ class Hook:
         self.watched = watched
         self.definition = definition
         self.queue: str = options["queue"]
+        self._limits: Sequence[Limit] = options.get("limits") or ()
         self._check_function()
         try:
             if isinstance(states, str) or not isinstance(states, Iterable):
@@ -109,6 +116,10 @@ class Hook:
     def declaration(self) -> HookDeclaration:
         """Return the hook in the form that a worker sends to the broker, for the watched task's declared queue."""
         return HookDeclaration(self.watched.name, [self.watched.queue], self.states, self._template)
+
+    def describe(self) -> TaskDeclaration:
+        """Return the hook's own task type as the manifest lists it."""
+        return describe_limits(self.definition.name, self.queue, self._limits)._replace(watched=self.watched.name)
 
     def check_limits(self, limits: CallLimits) -> None:
         """Raise an error if a function for a limit's cost or key does not match the hook's parameters."""
@@ -144,7 +155,29 @@ class Hook:
             raise BadArguments(InvalidRequest(problem), may_fit_elsewhere=True)
         if info.state not in self.states or info.reason in _IGNORED_REASONS:
             return None
-        return parameters.unbind({parameters.positional[0]: self._describe(info), **self._read_arguments(info)})
+        finished = self._describe(info)
+        try:
+            arguments = self._read_arguments(info, {})
+        except BadArguments:
+            if not info.depends_on:
+                raise
+            arguments = self._read_arguments(info, (yield from self._fetch_chained(id)))
+        return parameters.unbind({parameters.positional[0]: finished, **arguments})
+
+    def _fetch_chained(self, id: str) -> Effects[dict[str, Any]]:
+        """Return the watched task's arguments from earlier tasks, and the defaults of its other parameters."""
+        app, watched = self.watched.app, self.watched.definition
+        history = ExportedHistory.from_json((yield client_call(app, Client.export_history, id)))
+        if history.inputs is None:
+            return {}
+        inputs = Inputs([*history.inputs, None])
+        supplied = result_parameters(inputs)
+        defaults = {name: value for name, value in watched.parameters.defaults.items() if name not in supplied}
+        converter = ResultConverter(ResultDecoder(watched.codec, codecs_of(app)))
+        try:
+            return defaults | ParentResults(converter, watched.hints, is_async=False).bind_all(inputs)
+        except InvalidRequest:  # An earlier task has no result, or one of another type.
+            return defaults
 
     @cached_property
     def _argument_names(self) -> list[str]:
@@ -189,7 +222,7 @@ class Hook:
             problem = InvalidRequest(f"cannot pass the result of task {info.id} to its hook: {error.message}")
             raise BadArguments(problem, may_fit_elsewhere=True) from error
 
-    def _read_arguments(self, info: TaskInfo) -> dict[str, Any]:
+    def _read_arguments(self, info: TaskInfo, chained: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments that the hook names. Those that are unavailable are left to the hook's defaults."""
         if not self._argument_names:
             return {}
@@ -203,7 +236,9 @@ class Hook:
             if isinstance(values, dict) and name in values:
                 arguments[name] = values[name]
             elif name in self.definition.parameters.required:
-                raise self._unavailable_error(info, name, values)
+                if name not in chained or not isinstance(values, dict):
+                    raise self._unavailable_error(info, name, values)
+                arguments[name] = chained[name]
         return arguments
 
     def _omitted_arguments(self, info: TaskInfo, passed: dict[str, Any]) -> dict[str, Any]:
@@ -220,7 +255,9 @@ class Hook:
     def _unavailable_error(self, info: TaskInfo, name: str, decoded: dict[str, Any] | Exception) -> Exception:
         """Return the error for a required argument that the watched task's payload does not provide."""
         if isinstance(decoded, dict):
-            cause = "a previous task may have supplied it" if info.depends_on else "its payload does not contain it"
+            cause = (
+                "no earlier task has a usable result for it" if info.depends_on else "its payload does not contain it"
+            )
         elif isinstance(decoded, InvalidRequest):
             cause = decoded.message
         else:  # The codec may depend on a service, so the hook is retried, as a task would be.

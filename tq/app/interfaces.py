@@ -39,6 +39,7 @@ class AppInterface(Protocol):
     """An app's clients and codecs. ``App`` documents the members."""
 
     codec: Codec
+    _publishes_options: bool
 
     @property
     def tasks(self) -> Mapping[str, RegisteredTask]: ...

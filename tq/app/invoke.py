@@ -13,7 +13,8 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, Final, TypeGuard
 
-from tq.app.call_limits import CallLimits, to_uses
+from tq.app.call_limits import CallLimits
+from tq.app.declarations import compute_keys, require_limits
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.continue_as_new import find_other_error
 from tq.app.durable.step_keys import digest
@@ -36,10 +37,9 @@ from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
 from tq.verdicts import Fatal
-from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.inputs import INPUT_STATE, Inputs
-from tq.worker.attempts.outcomes import Continuation, Delegation, LimitsMissing, Result
+from tq.worker.attempts.outcomes import Continuation, Delegation, Result
 from tq.worker.context import Context
 from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
@@ -137,8 +137,8 @@ class TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
-        if self._limits is not None:
-            require_limits(self._limits, context, args, kwargs)
+        if self._limits is not None or context.charges is not None:
+            self._require_limits(context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         context.function_branch = current_branch_id()
@@ -208,8 +208,8 @@ class TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = arguments or self._decode_arguments(payload, context, parent_results)
-        if self._limits is not None:
-            require_limits(self._limits, context, args, kwargs)
+        if self._limits is not None or context.charges is not None:
+            self._require_limits(context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         # A compensation task can read the result of the step that it undoes. Fetch that step now, because fetching it
@@ -249,6 +249,14 @@ class TaskInvoker:
                 return _delegate_to(await value.asubmit())
             value = []
         return self._encode_result(materialize(value, self._definition.result_iterable_type))
+
+    def _require_limits(self, context: Context, args: list[Any], kwargs: dict[str, Any]) -> None:
+        keys = []
+        if self._app is not None and context.charges is not None and context.charges.missing_keys:
+            declared = self._app.tasks[self._definition.name].chosen
+            functions = {name: declared[name] for name in context.charges.missing_keys}
+            keys = compute_keys(functions, self._definition.parameters, args, kwargs)
+        require_limits(self._limits, context, args, kwargs, keys)
 
     def _delegated_result(self, inputs: Inputs) -> Any:
         """Return this task's serialized result, taken from the finished workflow that the task's function returned.
@@ -346,18 +354,6 @@ class TaskInvoker:
             raise BadResult(
                 f"cannot serialize the result of {self._definition.name}(): its codec raised {type(error).__name__}: {error}"
             ) from error
-
-
-def require_limits(limits: CallLimits, context: Context, args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise ``LimitsMissing`` if the task was submitted without some of the limits that its code declares.
-
-    The submitter may be an HTTP client or an older version of the app, or it may not have known all arguments.
-    """
-    if context.channel is None or (context.step_log is not None and context.step_log.is_dry_run):
-        return
-    present = [] if context.charges is None else [use.name for use in charges_of(context).task_charge.uses]
-    if missing := limits.bind(args, kwargs, skipped=present):
-        raise LimitsMissing(to_uses(missing))
 
 
 def _continue(context: Context) -> Continuation:

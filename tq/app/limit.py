@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from typing import Any, Literal
 
 import attrs
 
-from tq.client.validation import normalize_number
+from tq.client.validation import check_bool, normalize_number
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
 from tq.model import named_limits
+from tq.model.manifest import LimitDeclaration
 from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import warn
@@ -32,6 +33,7 @@ class Limit:
         name: The name that identifies the limit in the cluster.
         kind: ``"rate"``, ``"concurrency"`` or ``"quota"``.
         value: The declared value, such as ``"100/s"``. ``tq limits set`` can override it.
+        once: Whether the quota counts tasks instead of attempts.
     """
 
     name: str
@@ -39,6 +41,7 @@ class Limit:
     value: str | int
     cost_option: Cost | None = None  # The argument of `cost`.
     key_option: Key | None = None  # The argument of `per`.
+    once: bool = False
 
     def __repr__(self) -> str:
         return f"<Limit {self.name} {self.kind}={self.value!r}>"
@@ -152,7 +155,7 @@ class LimitRegistry:
     def __init__(self) -> None:
         self._by_name: dict[str, Limit] = {}
 
-    def declare(self, name: str, values: Mapping[Kind, str | int | None]) -> Limit:
+    def declare(self, name: str, values: Mapping[Kind, str | int | None], *, once: bool = False) -> Limit:
         """Validate and register a limit. ``values`` has the arguments of ``App.limit``."""
         named_limits.check_limit_name("name", name)
         given = [(kind, value) for kind, value in values.items() if value is not None]
@@ -164,22 +167,44 @@ class LimitRegistry:
         ((kind, value),) = given
         try:
             named_limits.parse_value(kind, value)
+            if check_bool("once", once) and kind != "quota":
+                raise InvalidRequest.of("once", once, f"needs `quota=`, because a {kind} limit applies to every start")
         except InvalidRequest as error:
             raise about(f"limit {name}", error) from None
-        return self.add(Limit(name, kind, value))
+        return self.add(Limit(name, kind, value, once=once))
 
     def add(self, limit: Limit) -> Limit:
         """Register a limit. Raises ``ConfigError`` if the app has declared its name with another value."""
-        known = self._by_name.setdefault(limit.name, Limit(limit.name, limit.kind, limit.value))
+        known = self._by_name.setdefault(limit.name, Limit(limit.name, limit.kind, limit.value, once=limit.once))
         if (known.kind, known.value) != (limit.kind, limit.value):
             raise ConfigError(
                 f"cannot declare limit {limit.name} with `{limit.kind}={limit.value!r}`: the app has already declared "
                 f"it with `{known.kind}={known.value!r}`. Reuse that limit, or choose another name."
             )
+        if known.once != limit.once:
+            raise ConfigError(
+                f"cannot declare limit {limit.name} with `once={limit.once}`: the app has already declared it with "
+                f"`once={known.once}`. Reuse that limit, or choose another name."
+            )
         return known
 
-    def declarations(self) -> list[list[str]]:
-        return [[limit.name, limit.kind, str(limit.value)] for limit in self._by_name.values()]
+    def declarations(self) -> tuple[LimitDeclaration, ...]:
+        return to_declarations(self._by_name.values())
+
+
+def to_declarations(limits: Iterable[Limit]) -> tuple[LimitDeclaration, ...]:
+    return tuple([LimitDeclaration(limit.name, limit.kind, str(limit.value), limit.once) for limit in limits])
+
+
+def reject_once(owner: str, limits: Iterable[Limit]) -> None:
+    """Raise ``InvalidRequest`` if a step or batch task has a quota that counts tasks."""
+    for limit in limits:
+        if limit.once:
+            raise InvalidRequest(
+                f"{owner} cannot have limit {limit.name}: `once=True` counts tasks, but steps and batches are charged "
+                "for each call. Put the limit on a task, or declare it without `once`.",
+                detail={"field": "limits"},
+            )
 
 
 def to_limits(owner: str, limits: Any) -> tuple[Limit, ...]:

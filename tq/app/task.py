@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 from tq._compat import renamed_attribute
 from tq.app import duplicates
 from tq.app.call_limits import CallLimits, to_uses
+from tq.app.declarations import mark_resets, note_child
 from tq.app.definition import Definition, TaskCall
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.continue_as_new import continue_as_new
@@ -68,6 +69,8 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
         self.definition = definition
         self.chosen = options  # The options that each submission uses.
         self._static_fields = static_spec_fields(options)  # The `TaskSpec` fields that are the same for every call.
+        if app._publishes_options and definition.name in app.tasks:
+            mark_resets(app.tasks[definition.name].chosen, options, self._static_fields)
         # The keys, such as `idempotency_key`, and the tags, which a function may compute from each call's arguments.
         self._per_call_options = {name: key for name in KEY_OPTIONS if (key := options.get(name)) is not None}
         if callable(tags := options.get("tags")):
@@ -319,6 +322,8 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
                     fields.pop(limit, None)
         if self.call_limits is not None:
             fields = {**fields, "limits": to_uses(self.call_limits.bind(args, kwargs, takes))}
+        if fields is not self._static_fields and (context := CURRENT.get(None)) is not None:
+            note_child(context, self.call_limits, fields)
         if _is_rewritten_by_replay(fields) or (
             self._has_custom_codec_in_outbox()
             and is_randomized(definition.codec, *definition.bind_call(args, kwargs, takes), payload)

@@ -163,6 +163,7 @@ class Feature(enum.StrEnum):
     STEPS = " steps"  # Grants may include the step log.
     DURABLE = " durable"  # The step log may contain the kinds of records that 0.4.0 introduced.
     LIMITS = " limits"  # Tasks may have named limits.
+    MANIFEST = " manifest"  # The worker has a manifest, which a heartbeat reply may ask for.
     NO_HOOKS = " no-hooks"  # The worker could declare completion hooks, but its code has none.
 
 

@@ -60,6 +60,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
 
     # A task that has not started.
     has_worker: bool
+    declared_queue: str  # For a task without a worker, the other queue that its code declares.
     draining_workers: list[str]  # Some of the workers that could run the task if they were not shutting down.
     ahead: int | None  # How many tasks the broker handles before this one.
     ahead_is_more: bool  # Counting stopped at ``ahead``.

@@ -108,7 +108,7 @@ class LimitState(TypedDict):
     """The fields that the views of a limit and of one key share.
 
     Attributes:
-        source: ``"code"``, ``"override"``, or None if the limit has no value.
+        source: ``"code"``, ``"override"``, ``"retired"``, or None if the limit has no value.
         used: The slots in use, the units of the quota's current period, or the rate's units that are not paid off.
         waiting: The pending tasks and the open requests of steps.
         opens_at_ms: None if the limit is open, or if it waits for a slot.

@@ -30,7 +30,7 @@ request, which are cheaper to decode but must be encoded again for the log, the 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
@@ -90,13 +90,18 @@ def encode(spec: Spec) -> bytes:
         if spec[3:5] == _QUEUE_AND_PRIORITY:
             return dumps(spec[:3])
         return dumps(spec[:5])
+    return encode_with(spec, ())
+
+
+def encode_with(spec: Spec, kept: Container[int]) -> bytes:
+    """Encode a spec with its options, and include those in ``kept`` even if they have their default value."""
     options = {
         # Options are keyed by number. Some have a `pack` function, which converts the value to its stored form.
         number: value if pack is None else pack(value)
         for (number, _check, pack), value, default in zip(_OPTIONS, spec[5:], _DEFAULT_OPTIONS, strict=True)
-        if value != default
+        if value != default or (number in kept and value)
     }
-    return dumps((*spec[:5], options))
+    return dumps((*spec[:5], options)) if options else encode(spec)
 
 
 def parse(raw: bytes, format_: int | None = None) -> Spec:

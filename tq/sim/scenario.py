@@ -20,6 +20,7 @@ from tq.sim.checkers.history_records import parse
 from tq.sim.checkers.hooks import HookChecker
 from tq.sim.checkers.ledgers import FinalAccount, check_accounts
 from tq.sim.checkers.limits import KeyLimitChecker, find_leftover_limits
+from tq.sim.checkers.manifests import ManifestChecker
 from tq.sim.checkers.named_limits import NamedLimitChecker
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
@@ -43,6 +44,7 @@ from tq.sim.workload.event_listener import EventListener
 from tq.sim.workload.housekeeping import Housekeeper
 from tq.sim.workload.membership import MembershipChanger
 from tq.sim.workload.named_limits import LIMITS, LimitedSubmitter, LimitedWorker
+from tq.sim.workload.named_limits import TYPE as LIMITED_TYPE
 from tq.sim.workload.promises import PromiseCompleter
 from tq.sim.workload.queue_settings import QueueOperator
 from tq.sim.workload.run_again import Rerunner
@@ -94,6 +96,7 @@ class Scenario:
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
         self.named_limits = NamedLimitChecker(LIMITS)
+        self.manifests = ManifestChecker(LIMITED_TYPE)
         self.batches = BatchChecker(BATCH_SIZE)
         self.hooks = HookChecker(ITEM_TYPE, HOOK.type)
         self.values = ValueChecker()
@@ -305,7 +308,7 @@ class Scenario:
         # The log is replayed with the nodes' settings, which any node can supply.
         host = next(iter(self.cluster.hosts.values()))
         settings = host.broker.replica.applier.machine.settings  # type: ignore[union-attr]
-        checkers: list[LogChecker] = [self.named_limits, self.batches, self.hooks, self.values]
+        checkers: list[LogChecker] = [self.named_limits, self.manifests, self.batches, self.hooks, self.values]
         return [
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),

@@ -48,6 +48,8 @@ from tq.statemachine.limits.queue_capacity import QueueLimits
 from tq.statemachine.log_formats import (
     SMALL_SLICES_FORMAT,
 )
+from tq.statemachine.manifests import deploys
+from tq.statemachine.manifests.manifest_index import ManifestIndex
 from tq.statemachine.queues import interning_gc, update_settings
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
@@ -107,6 +109,7 @@ class StateMachine:
         self._named_limits = LimitIndex(txn, self._queue_settings.paused)
         self._named_limits.load_charges(txn)
         self.hooks = HookIndex(txn)
+        self.manifests = ManifestIndex(txn, self._sessions)
         self.cron_changes = 0  # Increases whenever a schedule is added or removed.
 
     @property
@@ -238,7 +241,7 @@ class StateMachine:
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
         ctx = ApplyContext(
             self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
-            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks,
+            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks, self.manifests,
         )  # fmt: skip
         responses = [_apply_command(ctx, array, format_) for array in arrays]
         # Update the groups and the dependent tasks that these commands have affected.
@@ -371,6 +374,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.LimitChange: limit_changes.change,
     c.LimitsAcquire: step_requests.acquire,
     c.LimitsSettle: step_requests.settle,
+    c.ManifestDeclare: deploys.declare,
     c.HooksDeclare: declarations.declare,
     c.HooksRemove: declarations.remove,
     c.NotesChange: key_values.apply_changes,

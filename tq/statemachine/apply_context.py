@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import attrs
 
 from tq import limits
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.attempts.ready_index import ReadyIndex
@@ -20,6 +21,7 @@ from tq.statemachine.limits.queue_capacity import QueueLimits
 from tq.statemachine.log_formats import (
     SMALL_SLICES_FORMAT,
 )
+from tq.statemachine.manifests.manifest_index import ManifestIndex
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
@@ -57,6 +59,7 @@ class ApplyContext:
         "index",
         "key_limits",
         "keyring",
+        "manifests",
         "named_limits",
         "new_tombstones",
         "newly_ready",
@@ -99,6 +102,7 @@ class ApplyContext:
         queue_limits: QueueLimits,
         named_limits: LimitIndex,
         hooks: HookIndex,
+        manifests: ManifestIndex,
     ) -> None:
         self.txn = txn
         # The version of the log format in which this entry was written.
@@ -117,6 +121,7 @@ class ApplyContext:
         self.queue_limits = queue_limits
         self.named_limits = named_limits
         self.hooks = hooks
+        self.manifests = manifests
         self.ordinal = 0  # The ordinal of the next position.
         self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
         self.grant_count = 0  # Leases started in this entry.
@@ -158,6 +163,13 @@ class ApplyContext:
         ordinal = self.ordinal
         self.ordinal = ordinal + 1
         return self.index, ordinal
+
+    def scope_of(self, session: Session) -> QueueScope:
+        """Return the queues that a session's API key allows, or only its own queues if the key has been deleted."""
+        if session.key is None:
+            return ALL_QUEUES
+        key = self.keyring.keys.get(session.key)
+        return QueueScope(tuple(session.queues if key is None else key.queues))
 
     def change_settings(self, **changes: int) -> None:
         """Change and store some of the cluster-wide settings."""

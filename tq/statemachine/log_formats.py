@@ -74,7 +74,19 @@ MESSAGE_CODES_FORMAT: Final = 6
 
 NOTICES_FORMAT: Final = 7
 """A task that ends without a worker's verdict gets a notice, if it asks for one."""
-MANIFESTS_FORMAT: Final = 7
-"""The broker stores the manifests of workers."""
 CHECKSUMS_FORMAT: Final = 7
 """Nodes may add row checksums to their stores, which older releases can neither open nor receive as a snapshot."""
+MANIFESTS_FORMAT: Final = 7
+"""The broker stores the manifests of workers, and fills in the options that they publish."""
+ACCUMULATED_LIMITS_FORMAT: Final = 7
+"""A task can have the limits of several versions of its code, even if one version could not have them all."""
+PAID_QUOTAS_FORMAT: Final = 7
+"""A task records the quotas that it has paid, and does not always pay them again."""
+RESUME_WAKES_FORMAT: Final = 7
+"""Resuming a limit wakes the calls that paused it."""
+FORMER_HOOKS_FORMAT: Final = 7
+"""The calls of a renamed hook go to the task's current hook."""
+HIDDEN_HOOKS_FORMAT: Final = 7
+"""A worker cannot replace or delete a hook that its API key may not see."""
+HOOK_INPUTS_FORMAT: Final = 7
+"""The results that a task received as arguments are retained for its hook."""

@@ -17,7 +17,7 @@ from tq.statemachine.batches import carrier
 from tq.statemachine.commands import Advance, Timer
 from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
 from tq.statemachine.hooks import hook_submit
-from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits import key_limits, queue_limits, rejected_calls
 from tq.statemachine.log_formats import (
     KEYED_PROMISES_FORMAT,
     WORKFLOW_RULES_FORMAT,
@@ -121,6 +121,7 @@ _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.RETIRED_QUEUE: tombstones.expire_retired_queue,
     Timer.REFERENCES: earlier_runs.on_timer,
     Timer.HOOK: hook_submit.on_timer,
+    Timer.LIMIT_RESUMED: rejected_calls.wake,
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }

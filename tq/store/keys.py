@@ -25,6 +25,9 @@ machine's loops cannot afford a call for each row.
 |            | "yn", hash · "yt", time u64, hash                                | key-value store, `tq/statemachine/key_values.py`       |
 |            | "s", "t"                                                         | schedules, `tq/statemachine/schedules/crons.py`, `statemachine/schedules/app_declared.py` |
 |            | "ah", hash · "as", session · "ap", id · "aw", id                 | completion hooks, `tq/statemachine/hooks/` |
+|            | "af", hash                                                       | former names, `tq/statemachine/hooks/hook_index.py` |
+|            | "am", digest · "av", digest · "ai", session · "ac", id           | manifests, `tq/statemachine/manifests/`: content · state · digest · content hash |
+|            | "lz", limit, id                                                  | time u64, `tq/statemachine/limits/rejected_calls.py` |
 |            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
@@ -643,6 +646,46 @@ def pending_hook(id: bytes) -> bytes:
 def watched_by(id: bytes) -> bytes:
     """Return the key that stores the ID of the task for which the completion hook ``id`` was submitted."""
     return b"aw" + id
+
+
+FORMER_HOOKS: Final = b"af"
+
+
+def former_hooks(type_: str) -> bytes:
+    """Return the key of the names that the hook of a task type has had."""
+    return FORMER_HOOKS + hash_key(type_)
+
+
+# ---- Manifests ----
+
+
+def manifest(digest: bytes = b"") -> bytes:
+    return b"am" + digest
+
+
+def manifest_state(digest: bytes) -> bytes:
+    return b"av" + digest
+
+
+def manifest_of_session(session: bytes = b"") -> bytes:
+    return b"ai" + session
+
+
+MANIFEST_DIGEST: Final = slice(2, None)
+MANIFEST_SESSION: Final = slice(2, None)
+
+
+def submitted_content(id: bytes = b"") -> bytes:
+    """Return the key of a task's content hash from before it received declared options."""
+    return b"ac" + id
+
+
+def rejected_call(limit: bytes, id: bytes = b"") -> bytes:
+    """Return the key that lists a task at the named limit that it has paused."""
+    return b"lz" + limit + id
+
+
+REJECTED_CALL_ID: Final = slice(18, None)
 
 
 def group(id: bytes) -> bytes:

@@ -16,6 +16,7 @@ import attrs
 from tq.client.calls import Call, RequestFactory
 from tq.client.models import state_name
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, Unsupported
+from tq.model.declared_options import without_explicit
 from tq.model.enums import (
     COMPLETE,
     CONTINUE,
@@ -32,6 +33,7 @@ from tq.model.enums import (
     WAIT,
     Outcome,
 )
+from tq.model.manifest import Manifest
 from tq.model.positions import (
     COMPLETE_RESULT,
     SUBMIT_ITEM_ID,
@@ -76,6 +78,7 @@ class HistoryRecorder:
         self._group_ids: set[bytes] = set()
         self._bulk_changes: list[tuple[str, int, int]] = []  # (operation, start, end) of changes by filter or group.
         self._queue_settings: set[tuple[str, str]] = set()  # (queue, setting) for every setting that was changed.
+        self._published_types: set[str] = set()  # Their tasks can have options that were not submitted.
         self._debounce_replacements: dict[str, str] = {}  # The replacement of each debounced task.
         # The checkers do not model promises, tasks that a signal starts, or tasks that continue as new.
         self._ids_excluded_from_checks: set[str] = set()
@@ -218,6 +221,10 @@ class HistoryRecorder:
 
     # ---- handlers ---------------------------------------------------------------------------------------------
 
+    def record_manifest(self, manifest: Manifest) -> None:
+        if manifest.publishes_options:
+            self._published_types.update([task.type for task in manifest.tasks])
+
     def record_start(self, worker: str, attempt: RunningAttempt) -> None:
         """Record that a worker started an attempt, for the guarantee checks at the end of the simulation.
 
@@ -344,6 +351,8 @@ class HistoryRecorder:
         ``wait_max`` can change when the task runs, so the record is marked ``timed``, which exempts it from the order
         checks. If debouncing replaced a dependency with a newer task, the record refers to the last replacement.
         """
+        if submit.type in self._published_types:
+            submit = attrs.evolve(submit, timed=True, expires=True, deadline=True)
         return attrs.evolve(
             submit,
             expires=submit.expires or (submit.queue, "expires_in_ms") in self._queue_settings,
@@ -369,7 +378,7 @@ def _submit_record(
 
     A task counts as timed if a delay, dependency, limit or similar option can affect when it runs.
     """
-    has_limits = spec.order_key or spec.concurrency_key or spec.fair_key or spec.rate_key
+    has_limits = spec.order_key or spec.concurrency_key or spec.fair_key or spec.rate_key or spec.limits
     is_timed = bool(
         spec.delay_ms
         or spec.not_before_ms
@@ -379,7 +388,8 @@ def _submit_record(
         or spec.depends_on
         or has_limits
     )
-    content = encode(spec).hex()  # The broker compares by value, and equal specs can arrive as different bytes.
+    # The broker compares by value, and equal specs can arrive as different bytes.
+    content = encode(without_explicit(spec)).hex()
     return history_records.Submit(
         CLIENT, start, end, index, spec.id.hex(), content, spec.type, spec.queue, spec.priority, is_timed, answer,
         holder, spec.delay_ms, bool(spec.expires_in_ms), bool(spec.deadline_ms),

@@ -238,7 +238,9 @@ class Simulation:
             concurrency=concurrency, name=name, declares_schedules=self._runs_schedules, api_key=api_key,
         )  # fmt: skip
         self._workers.append(worker)
-        if worker.core.settings.declared_hooks:  # A task that finishes before the declaration would have no hook.
+        manifest = worker.core.settings.manifest
+        # A task that precedes the declaration would lack its hook or options.
+        if manifest.hooks or manifest.is_required:
             self._runtime.drive(lambda: worker.core.session is not None or not self._has_leader(), REGISTER_TIMEOUT_S)
         return worker
 

@@ -18,6 +18,7 @@ import attrs
 from tq._compat import renamed_attribute
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW
+from tq.model.manifest import manifest_of
 from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation, parse
 from tq.protocol.outcomes import AttemptOutcome
@@ -123,11 +124,10 @@ class Worker:
         settings = WorkerSettings(
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
-            crons=app.cron_plans() if declares_schedules and hasattr(app, "cron_plans") else (),
-            declared_limits=getattr(app, "limit_declarations", ()),
-            declared_hooks=getattr(app, "hook_declarations", ()),
+            manifest=manifest_of(app, has_schedules=declares_schedules),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
+        history.record_manifest(settings.manifest)
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
         self.core.attempts.on_failure = create_failure_notifier(middleware)

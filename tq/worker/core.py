@@ -41,19 +41,19 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import failure_facts
-from tq.model.batches import rules_to_wire
-from tq.model.enums import Feature
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
 from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.missing_options import MissingOptions
 from tq.worker.attempts.prefetch import PrefetchQueue
 from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.handlers import Handlers
 from tq.worker.session.backlog import BacklogProbe
 from tq.worker.session.claims import Claimer
+from tq.worker.session.declarations import BATCHES_FEATURE, Declarations
 from tq.worker.session.feature_check import FeatureCheck
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
 from tq.worker.session.reports import REPORT_LINGER_MS, OutcomeReporter
@@ -72,10 +72,7 @@ PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO r
 VALUES_FEATURE: Final = "values"
 STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
-LIMITS_FEATURE: Final = "limits"
 OPTIONAL_QUEUES_EVENT: Final = "registering without queues that the API key does not allow"
-HOOKS_FEATURE: Final = "hooks"
-BATCHES_FEATURE: Final = "batches"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
@@ -133,7 +130,8 @@ class WorkerCore:
         self._register_rid: int | None = None
         self._optional_queues = settings.optional_queues
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
-        self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
+        self._schedule_declarer = ScheduleDeclarer(settings.manifest.schedules, self._log_event)
+        self._declarations = Declarations(settings, handlers, self._log_event)
         self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
         self._backoff_until_ms = 0  # No request at all is sent before this time, after an error.
         # The outcomes that the broker has not acknowledged yet.
@@ -154,6 +152,8 @@ class WorkerCore:
             self._start_move,
         )
         self.attempts.values = self.side_channel.values
+        self.attempts.missing_options = MissingOptions(settings.manifest, self._log_event)
+        self.side_channel.limits.declare = self._declarations.add_limits
         self._reporter = OutcomeReporter(self._reports, self.attempts, self.statistics, self._next_rid, self._log_event)
         # Asks the broker whether tasks are queued while all slots are in use.
         self._backlog = self.side_channel.backlog = BacklogProbe(
@@ -306,9 +306,18 @@ class WorkerCore:
             if self._backlog.is_wanted:
                 messages.append(self._backlog.create_request(self._next_rid()))
             messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
+        if (
+            self._declarations.is_due
+            and self.session
+            and self._register_rid is None
+            and self.state is WorkerState.RUNNING
+        ):
+            messages.append(self._build_registration())
         if side_channel.limits.is_in_use and self.session is not None:
             # A stopped handler does not wait for its settlements, and its outcome would make them stale.
-            messages += side_channel.limits.take_messages(self._next_rid, self.session, now_ms)
+            messages += side_channel.limits.take_messages(
+                self._next_rid, self.session, now_ms, may_acquire=self._register_rid is None
+            )
         if self._reports.has_unsent:
             # While prefetched tasks remain, more outcomes will follow soon. Wait for them, unless a claim is being sent
             # anyway.
@@ -376,14 +385,8 @@ class WorkerCore:
         """
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
-        settings = self.settings
-        batches = rules_to_wire([(handler.type, handler.batch) for handler in self._handlers if handler.batch])
-        declared = {
-            LIMITS_FEATURE: settings.declared_limits,
-            HOOKS_FEATURE: settings.declared_hooks,
-            BATCHES_FEATURE: batches,
-        }
-        missing = [feature for feature, items in declared.items() if items and self._feature_check.lacks(feature)]
+        needed = self._declarations.needed_features
+        missing = [feature for feature in needed if self._feature_check.lacks(feature)]
         if missing and (recheck_ms := self._feature_check.plan_recheck()) is not None:
             self._backoff_until_ms = recheck_ms
             if recheck_ms <= self._clock.monotonic_ms():
@@ -392,30 +395,19 @@ class WorkerCore:
         for feature in missing:
             if feature == BATCHES_FEATURE:  # An older cluster grants single items, which run as batches of one.
                 self._log_event(SINGLE_ITEMS_EVENT, {"hint": "upgrade every node, and then restart this worker"})
-                batches = []
             else:  # An old broker would ignore the declaration, and the tasks would run without their limits or hooks.
                 self.attempts.is_waiting_for_upgrade = True
-                self._back_off(Unsupported(DECLARATION_UNSUPPORTED.format(feature=feature)))
+                self._back_off(Unsupported(DECLARATION_UNSUPPORTED.format(feature=needed[feature])))
                 return
-        # A submission can override a task's queue, so the task is also watched in each queue that this worker serves.
-        hooks = [
-            list(hook._replace(queues=sorted({*hook.queues, *settings.queues}))) for hook in settings.declared_hooks
-        ]
-        features = [feature for feature in Feature if not (hooks and feature is Feature.NO_HOOKS)]
-        self._register_rid = self._next_rid()
-        # The worker lists its optional features as if they were task types. An old broker then treats each as a type
-        # that no task has.
-        types = [*self._handlers.types, *features][: limits.SESSION_TYPES_MAX]
-        queues = list(dict.fromkeys([*settings.queues, *self._optional_queues]))
-        messages.append(
-            m.RegisterWorker(
-                self._register_rid, self._next_session_id, settings.name, types, queues, settings.info,
-                limits=list(settings.declared_limits) or None, hooks=hooks or None, batches=batches or None,
-            )
-        )  # fmt: skip
+        messages.append(self._build_registration())
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
+
+    def _build_registration(self) -> m.RegisterWorker:
+        self._register_rid = self._next_rid()
+        queues = list(dict.fromkeys([*self.settings.queues, *self._optional_queues]))
+        return self._declarations.build(self._register_rid, self._next_session_id, queues, self._feature_check.lacks)
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
         """Append the request that closes the worker's session to ``messages``, unless it has already been sent.
@@ -473,6 +465,9 @@ class WorkerCore:
             return
         self.success_count += 1  # This resets the driver's backoff between connections.
         self._register_rid = None
+        self._declarations.on_accepted()
+        if self.session is not None:  # The open session has only added declarations.
+            return
         self._logged_rejections.clear()  # If the worker is rejected again, that is logged again.
         self.session = self._next_session_id
         self._schedule_declarer.on_session_opened()
@@ -491,6 +486,8 @@ class WorkerCore:
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
         self.session = None
         self._next_session_id = self._random.bytes(limits.ID_BYTES)
+        self._register_rid = None
+        self._declarations.on_session_lost()
         self._feature_check.on_session_lost()
         self.claimer.on_session_lost()
         self.attempts.on_all_leases_lost()
@@ -509,6 +506,8 @@ class WorkerCore:
             self.attempts.on_leases_lost(reply.lost)
             self._reporter.drop_lost({fence for _id, fence in reply.lost}.__contains__)
         self.attempts.cancel(reply.cancel, self.settings.lets_finish)
+        if reply.wants_manifest:
+            self._declarations.on_manifest_wanted()
         if reply.drain:
             self.drain()
 
@@ -623,10 +622,10 @@ class WorkerCore:
                 request.done(error)
         elif rid == self._register_rid:
             self._register_rid = None
-            if isinstance(error, PermissionDenied) and self._optional_queues:
+            if isinstance(error, PermissionDenied) and self._optional_queues and self.session is None:
                 self._log_event(OPTIONAL_QUEUES_EVENT, {"queues": list(self._optional_queues), "error": error.message})
                 self._optional_queues = ()
-            else:
+            elif not (is_permanent_rejection(error) and self._declarations.on_rejected(error)):
                 self._back_off(error)
         elif rid == self._deregister_rid:
             self._deregister_rid = None

@@ -25,6 +25,7 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.protocol.peer import CONNECT_TIMEOUT_MS, ConnectionLost
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import Executor, RunningAttempt
+from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 from tq.worker.core import (
@@ -38,6 +39,7 @@ from tq.worker.core import (
 )
 from tq.worker.logger import get_log
 from tq.worker.session.connection import Connection, connect
+from tq.worker.session.declarations import LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
@@ -52,6 +54,7 @@ WARNING_EVENTS: Final = frozenset({
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
     OPTIONAL_QUEUES_EVENT,
+    MISSING_OPTIONS_EVENT, LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT,
     STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
 })  # fmt: skip
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})

@@ -17,6 +17,7 @@ import trio
 
 from tq import limits, revision
 from tq.errors import ConfigError
+from tq.model.manifest import manifest_of
 from tq.net.options import ConnectionOptions
 from tq.observability import log_setup
 from tq.runtime.startup import probe_capabilities
@@ -198,9 +199,7 @@ def run_once(
         },
         explicit_queues=tuple(options.queues or ()),
         app_queues=tuple(app_queues),
-        crons=loaded.app.cron_plans() if hasattr(loaded.app, "cron_plans") else (),
-        declared_limits=getattr(loaded.app, "limit_declarations", ()),
-        declared_hooks=getattr(loaded.app, "hook_declarations", ()),
+        manifest=manifest_of(loaded.app),
         prefetch_max=options.prefetch_max,
         blocked_ms_max=options.blocked_ms_max,
         # A worker that restarts itself sets this variable if the brokers had already accepted it.

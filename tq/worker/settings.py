@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import attrs
 
 from tq import limits
-from tq.model.hooks import HookDeclaration
+from tq.model.manifest import Manifest
 
 
 @attrs.frozen
@@ -23,9 +23,7 @@ class WorkerSettings:
     has_multiple_brokers: bool = False  # An unresponsive broker can be replaced by another.
     explicit_queues: tuple[str, ...] = ()  # From ``--queues``, so they may be misspelled.
     app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
-    crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
-    declared_limits: Sequence[list[str]] = ()  # The name, kind and value of each of the app's named limits.
-    declared_hooks: Sequence[HookDeclaration] = ()
+    manifest: Manifest = attrs.Factory(Manifest)
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     has_registered_before: bool = False  # Before the worker restarted itself.
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.

@@ -10,11 +10,12 @@ const headers = {"Content-Type": "application/json", ...(key && {Authorization: 
 const TRIES = 60;
 
 // Send a request, and repeat it during an outage. Every request below is safe to repeat.
-async function post(path, body) {
+async function post(path, body, moreHeaders = {}) {
+  const request = {method: "POST", headers: {...headers, ...moreHeaders}, body: JSON.stringify(body)};
   for (let tries = 1; ; tries++) {
     try {
       const signal = AbortSignal.timeout(60_000);
-      const response = await fetch(api + path, {method: "POST", headers, body: JSON.stringify(body), signal});
+      const response = await fetch(api + path, {...request, signal});
       const reply = await response.json();
       if (response.ok) return reply;
       throw Object.assign(new Error(reply.detail), {code: reply.code, retryable: reply.retryable});
@@ -26,14 +27,11 @@ async function post(path, body) {
 }
 
 async function submit(tenant, name, content) {
-  const task = await post("/tasks", {
-    type: "documents.tasks.process",
-    queue: "documents",
-    payload: {tenant, name, content},
-    idempotency_key: `${tenant}/${name}`,
-    fair_key: tenant,
-    deadline: 7 * 24 * 3600,
-  });
+  const task = await post(
+    "/tasks",
+    {type: "documents.tasks.process", payload: {tenant, name, content}},
+    {"Idempotency-Key": encodeURI(`${tenant}/${name}`)},
+  );
   console.log(task.id);
 }
 

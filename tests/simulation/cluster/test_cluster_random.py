@@ -29,7 +29,7 @@ SPECIAL_COMMANDS = {
 """The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
 CHECKED_CASES = (
     "rate", "quota", "concurrency", "step", "prepaid", "correction", "pause", "batched result", "halving", "hook",
-    "fenced value", "repeated record", "value read",
+    "fenced value", "repeated record", "value read", "filled",
 )  # fmt: skip
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -77,7 +77,11 @@ def test_short():
     ledger = [entry for scenario in scenarios for account in scenario.accounts for entry in account.ledger]
     for kind in (SIGNAL, RESOLUTION, RUN):
         assert sum(entry.startswith(kind) for entry in ledger) > len(scenarios), f"too few ledger entries: {kind}"
-    checkers = [checker for run in scenarios for checker in (run.named_limits, run.batches, run.hooks, run.values)]
+    checkers = [
+        checker
+        for run in scenarios
+        for checker in (run.named_limits, run.manifests, run.batches, run.hooks, run.values)
+    ]
     checked = sum((checker.seen for checker in checkers), Counter())
     assert [case for case in CHECKED_CASES if not checked[case]] == [], f"some cases were never checked: {checked}"
     missing = set(Op).difference(SPECIAL_COMMANDS, *map(committed_commands, scenarios))

@@ -13,6 +13,7 @@ from tq.model import cbor, handover_record, signal_record, step_record
 from tq.model.divergence import ACTIONS, Divergence
 from tq.model.enums import FINAL_STATES, Feature, Outcome, Reason, State
 from tq.model.hooks import HOOK_STATES
+from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import CHANGES, LimitUse, Settlement, uses_to_wire
 from tq.model.task_spec import PROMISE_ID_PREFIX, Retry, Spec, encode
 from tq.statemachine import commands as c
@@ -36,6 +37,7 @@ QUEUES = ["q1", "q2"]
 TYPES = ["a", "b"]
 SESSIONS = [name.ljust(16, b"\0") for name in (b"session-1", b"session-2")]
 LAST = b"last session".ljust(16, b"\0")
+IDLE = b"idle session".ljust(16, b"\0")
 API_KEYS = ["aaaaaaaaaaaa", "bbbbbbbbbbbb"]
 SIGNALS = ["paid", "shipped"]
 STEPS = ["charge", "refund"]
@@ -327,6 +329,20 @@ class CommandGenerator:
         declared = [[name, kind, self.pick(*values)] for name, (kind, values) in LIMITS.items() if not self.one_in(8)]
         return c.LimitsDeclare(session or self.pick(*SESSIONS), declared)
 
+    def declare_manifest(self) -> c.Command:
+        """Generate one of a few versions of an app, or a step in the life of a worker that claims nothing."""
+        if self.one_in(2):
+            return self.pick(c.SessionOpen(IDLE, "w", TYPES, QUEUES[:1]), c.SessionClose(IDLE))
+        version, tasks = random.Random(self.random.randrange(12)), []
+        names = version.sample(list(LIMITS), version.randrange(4))
+        for type_ in version.choice([TYPES, TYPES, TYPES[:1]]):
+            spec = Spec(bytes(16), type_, b"", version.choice(QUEUES), version.choice([150, 200]))
+            spec = spec._replace(timeout_ms=version.choice([None, 60_000]), order_key=version.choice([None, None, "p"]))
+            options, keyed = version.choice([None, encode(spec)]), version.randrange(3)
+            tasks.append(TaskDeclaration(type_, spec.queue, options, [], names[keyed:], names[:keyed]).to_wire())
+        declared = [[name, name == "daily" and version.random() < 0.5] for name in names]
+        return c.ManifestDeclare(self.pick(*SESSIONS, IDLE, IDLE), tasks, declared)
+
     def declare_batches(self, session: bytes | None = None) -> c.Command:
         type_ = self.pick(*[TYPES[1]] * 9, "unknown")
         rule = [type_, self.pick(2, 3, 8), self.pick(0, 1_000, 6_000), self.pick([], ["calls"])]
@@ -515,13 +531,13 @@ class CommandGenerator:
             self.resolve: (0.5, 4), self.run_again: (2, 1), self.act: (2, 3), self.bulk: (1, 0.2),
             self.complete_promise: (2, 1), self.set_queue: (2, 0.5), self.cron: (2, 0.1), self.lose: (2, 1),
             self.administer: (3, 0.1), self.configure: (1, 0.5), self.resend: (1, 3), self.hold_undos: (1, 1),
-            self.declare_hooks: (1.5, 1), self.set_values: (1, 2),
+            self.declare_hooks: (1.5, 1), self.set_values: (1, 2), self.declare_manifest: (1, 0.5),
         }  # fmt: skip
         if self.has_limits:
             weights |= {
                 self.claim: (12, 14), self.acquire_limits: (10, 12), self.settle_limits: (5, 5),
                 self.change_limit: (3, 3), self.declare_limits: (1, 1), self.declare_batches: (0.5, 0.5),
-                self.submit_items: (2, 1),
+                self.submit_items: (2, 1), self.declare_manifest: (4, 4),
             }  # fmt: skip
         (generate,) = self.random.choices(list(weights), [weight[self.is_durable] for weight in weights.values()])
         return generate()
@@ -583,6 +599,9 @@ class CommandGenerator:
 
     def forget(self) -> None:
         """Let every retention period expire."""
+        last_version = [TaskDeclaration(type_, QUEUES[0]).to_wire() for type_ in TYPES]  # It has no limits.
+        self.apply(c.SessionsEnd([*SESSIONS, IDLE]), c.SessionOpen(IDLE, "w", TYPES, QUEUES))
+        self.apply(c.ManifestDeclare(IDLE, last_version, []), c.SessionClose(IDLE))
         default = [[name, None] for name in SETTINGS]
         ends = [c.QueueSet(self.new_id("o"), queue, "ana", default) for queue in QUEUES]
         self.apply(c.SettingsSet(30_000, 3, 0, 0, 0, 0), c.SessionClose(LAST), *ends)

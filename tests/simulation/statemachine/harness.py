@@ -22,6 +22,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.decode import decode
 from tq.statemachine.durable import signals
+from tq.statemachine.limits import key_limits
 from tq.statemachine.log_formats import (
     FORMAT,
 )
@@ -31,6 +32,7 @@ from tq.statemachine.views.filters import Filter
 from tq.store import keys
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
+from tq.store.tables import Table
 
 START_MS = 1_700_000_000_000  # The log time at the start of every test
 
@@ -50,6 +52,8 @@ class Harness:
         self._fire_key_timers()
         if self.model.retention.size_limit or any(isinstance(command, c.FinishedBytesSet) for command in commands):
             self.model.retention.sizes = indexes.read_sizes(self.store.txn)
+        configured = self.model.key_limits.configured
+        self.model.key_limits.discarded = {key for key in configured if not self._stores_key(*key)}
         applied = self._apply(commands)
         if any(isinstance(command, c.Advance) and command.kind == c.Timer.TOMBSTONE for command in commands):
             self.model.retention.stored_tombstones = indexes.read_tombstones(self.store.txn)
@@ -80,6 +84,12 @@ class Harness:
         raw = encode_entry(self.time_ms, commands, None if self.entries else FORMAT)
         self.entries.append((self.index, raw))
         return self.machine.apply(self.index, raw)
+
+    def _stores_key(self, kind: str, queue: str, key: str) -> bool:
+        if (number := self.machine.queue_number(queue)) is None:
+            return False
+        id = key_limits.limit_id(key_limits.RATE if kind == "rate" else key_limits.SLOTS, number, key)
+        return self.store.txn.get(Table.KEYS, keys.key_limit(id)) is not None
 
     def _fire_key_timers(self) -> None:
         """Fire the state machine's key limit timers. The model has none, because it checks the time directly."""

@@ -35,6 +35,7 @@ from tests.simulation.statemachine.model_hooks import Hooks
 from tests.simulation.statemachine.model_inputs import Inputs
 from tests.simulation.statemachine.model_key_limits import KeyLimits, keys_of
 from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
+from tests.simulation.statemachine.model_manifests import Manifests
 from tests.simulation.statemachine.model_named_limits import NamedLimits, TaskLimits, needs_of
 from tests.simulation.statemachine.model_notes import Notes
 from tests.simulation.statemachine.model_pauses import Pause, Pauses
@@ -164,6 +165,8 @@ class Task:
     batch: tuple[int, int] | None = None  # The first fencing token and the size of its running batch
     carries: tuple[bytes, int] | None = None  # The lease under which the worker settles the batch charge that it holds
     batch_max: int = 0  # The size limit after its batch was halved
+    unfilled: Spec | None = None  # The submitted spec, if the task has received published options
+    keeps_inputs: bool = False  # It has completed, and its hook may need its inputs.
     is_hook: bool = False
     watched: bytes | None = None  # The task that this hook still retains
 
@@ -173,7 +176,7 @@ class Task:
 
     @property
     def submitted(self) -> Spec:
-        return self.first_spec or self.spec
+        return self.unfilled or self.first_spec or self.spec
 
     @property
     def features(self) -> frozenset[Feature]:
@@ -265,6 +268,7 @@ class Model:
         self.key_limits = KeyLimits(self)
         self.named_limits = NamedLimits(self)
         self.hooks = Hooks(self)
+        self.manifests = Manifests(self)
         self.batches = Batches(self)
         self.choices = Choices(self)
         self.fairness = Fairness(self)
@@ -346,6 +350,8 @@ class Model:
                 return self.named_limits.acquire(command)
             case c.LimitsSettle():
                 return [self.time, [self.named_limits.settle(Settlement(*item)) for item in command.items]]
+            case c.ManifestDeclare():
+                return self.manifests.declare(command)
             case c.HooksDeclare():
                 return self.hooks.declare(command)
             case c.HooksRemove():
@@ -454,9 +460,9 @@ class Model:
 
     # ---- submit ------------------------------------------------------------------------------------
 
-    def submit(self, command: c.Submit) -> list[Any]:
+    def submit(self, command: c.Submit, *, fills: bool = True) -> list[Any]:
         before = self.snapshot()
-        items = self.validate_batch(command.specs)
+        items = self.validate_batch(command.specs, fills=fills)
         if command.atomic and any(_outcome(item) in REJECTIONS for item in items):
             self.restore(before)
             return self.reject_batch(items)
@@ -488,11 +494,11 @@ class Model:
         vars(self.fairness).update(parts[1], model=self)
         self.replaced.clear()
 
-    def validate_batch(self, specs: list[bytes], groups: Any = None) -> list[Any]:
+    def validate_batch(self, specs: list[bytes], groups: Any = None, *, fills: bool = True) -> list[Any]:
         read = [_parse_or_reject(raw) for raw in specs]
 
         def one(place: int, spec: Spec | None, refused: bool) -> Any:
-            return read[place] if spec is None else self._submit_one(spec, specs[place], refused)
+            return read[place] if spec is None else self._submit_one(spec, specs[place], refused, fills)
 
         return self.edges.submit([spec if isinstance(spec, Spec) else None for spec in read], one, groups)
 
@@ -526,7 +532,7 @@ class Model:
         read = _parse_or_reject(raw)
         return read if isinstance(read, Spec) else None
 
-    def _submit_one(self, spec: Spec, raw: bytes, refused: bool) -> Any:
+    def _submit_one(self, spec: Spec, raw: bytes, refused: bool, fills: bool) -> Any:
         if spec.id in self.groups.groups:
             return [SubmitOutcome.CONFLICT, self.groups.groups[spec.id].state, spec.id, Conflict("")]
         existing = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
@@ -547,9 +553,12 @@ class Model:
             return [SubmitOutcome.INVALID, None, None, ParentRejected("")]
         if self.edges.has_unknown_parent(spec) or self.inputs.has_missing_input(spec):
             return [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
+        submitted, spec = spec, self.manifests.fill(spec) if fills else spec
         if self.length(spec.queue) >= self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX):
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
-        return self.create(spec, raw)
+        item = self.create(spec, raw if spec == submitted else encode(spec))
+        self.tasks[spec.id].unfilled = None if spec == submitted else submitted
+        return item
 
     def _unique_holder(self, spec: Spec) -> bytes | None:
         if spec.unique is None:
@@ -667,6 +676,7 @@ class Model:
         task.is_retention_skipped, task.recount_at = False, None
         task.is_counted = bool(self.retention.size_limit) and state is not State.DEAD and not has_rule
         self.references.close_promises(task)
+        task.keeps_inputs = state is State.COMPLETED and self.hooks.watches(task)
         if state is State.COMPLETED:
             self.inputs.release_all(task)
         else:
@@ -719,6 +729,7 @@ class Model:
         self.crons.on_session_end(session)
         self.named_limits.on_session_end(session)
         self.hooks.on_session_end(session)
+        self.manifests.on_session_end(session)
 
     def claim(self, command: c.Claim) -> Any:
         session = self.sessions.get(command.session)
@@ -828,7 +839,8 @@ class Model:
                 task.batch[0],
             ]
         elif Feature.LIMITS in task.features:
-            more = [*more, *[None] * (3 - len(more)), [task.limits.own, task.limits.request]]
+            own = [use for use in task.limits.own if not self.manifests.is_outdated(task, use)]
+            more = [*more, *[None] * (3 - len(more)), [own, task.limits.request]]
         return [
             task.raw,
             task.attempt,
@@ -1083,7 +1095,14 @@ class Model:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
-        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY, Timer.RETIRED_QUEUE, Timer.REFERENCES):
+        elif kind in (
+            Timer.KEY_LIMIT,
+            Timer.KEYS_SET,
+            Timer.STEP_COPY,
+            Timer.RETIRED_QUEUE,
+            Timer.REFERENCES,
+            Timer.LIMIT_RESUMED,
+        ):
             return []
         elif kind is Timer.RECOUNT:
             entries = [(t.recount_at, id) for id, t in tasks]

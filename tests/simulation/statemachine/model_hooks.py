@@ -98,11 +98,15 @@ class Hooks:
 
     # ---- finished tasks ----------------------------------------------------------------------------
 
+    def watches(self, task: Task) -> bool:
+        versions = self.routes.get((task.spec.type, task.spec.queue))
+        if not versions or task.is_hook or task.reason in ("replaced", "unneeded"):
+            return False
+        return task.state.name.lower() in versions[-1].states
+
     def trigger(self, task: Task, *, may_be_running: bool) -> None:
         model, versions = self.model, self.routes.get((task.spec.type, task.spec.queue))
-        if not versions or task.state.name.lower() not in versions[-1].states:
-            return
-        if task.is_hook or task.reason in ("replaced", "unneeded"):
+        if not self.watches(task):
             return
         time = model.time + (model.cluster_settings.lease_ms if may_be_running else 0)
         id = model.choices.hook_id(task, time)

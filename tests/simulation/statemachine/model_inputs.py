@@ -25,7 +25,7 @@ class Inputs:
         """Return whether a task needs the item's result. Tasks that were skipped because of the item do not."""
         is_completed = self.model.edges.item(id).state is State.COMPLETED
         return self._is_reserved(id) or any(
-            task.state is not State.COMPLETED and (is_completed or task.state is not State.SKIPPED)
+            _needs_inputs(task) and (is_completed or task.state is not State.SKIPPED)
             for task in self.model.tasks.values()
             if any(id == parent for parent, _ in task.spec.inputs)
         )
@@ -42,7 +42,7 @@ class Inputs:
     def has_consumer(self, id: bytes) -> bool:
         """Return whether another task may still need this task's result."""
         return self._is_reserved(id) or any(
-            task.state is not State.COMPLETED and any(id == parent for parent, _ in task.spec.inputs)
+            _needs_inputs(task) and any(id == parent for parent, _ in task.spec.inputs)
             for task in self.model.tasks.values()
         )
 
@@ -66,9 +66,13 @@ class Inputs:
 
     def release_all(self, task: Task, is_leaving: bool = False) -> None:
         """Release the inputs of a task that completed or was purged."""
+        watched = self.model.tasks.get(task.watched)
         parents, task.watched = [*[parent for parent, _ in task.spec.inputs], task.watched], None
         for parent in dict.fromkeys(filter(None, parents)):
             self.release(parent, is_leaving)
+        if watched is not None and watched.keeps_inputs and not self.model.hooks.is_needed(watched.id):
+            watched.keeps_inputs = False
+            self.release_all(watched)
 
     def release(self, id: bytes, is_leaving: bool = False) -> None:
         """Start a result's retention period once no task needs it."""
@@ -85,3 +89,7 @@ class Inputs:
         if self.model.tasks[former].has_children:
             self.model.tasks[replacement].has_children = True
             self.replacements[former] = replacement
+
+
+def _needs_inputs(task: Task) -> bool:
+    return task.state is not State.COMPLETED or task.keeps_inputs

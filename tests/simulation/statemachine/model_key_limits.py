@@ -23,6 +23,7 @@ class KeyLimits:
         self.configured: dict[Key, int | str] = {}
         self.used: dict[Key, int] = {}
         self.buckets: dict[Key, Bucket] = {}
+        self.discarded: set[Key] = set()  # The configured keys that the store lacks. The harness supplies them.
         self.timed: dict[str, tuple[bytes, int]] = {}  # Timed unique key -> (first task, expiry time)
         self.unique_timers: set[tuple[int, bytes]] = set()
         self.waiting: dict[object, tuple[bytes, int]] = {}  # Debounce key -> (waiting task, first submission time)
@@ -173,7 +174,11 @@ class KeyLimits:
                 or (task.state is State.RUNNING and key[0] == "slots")
                 for task in tasks
             )
-            if not is_busy and self.used[key] + limits.TOMBSTONE_KEEP_MS_DEFAULT <= self.model.time:
+            # A shortened period applies when the state machine next looks at the key, which is not specified.
+            keep_ms = limits.TOMBSTONE_KEEP_MS_DEFAULT
+            if key in self.discarded:
+                keep_ms = self.model.cluster_settings.tombstone_keep_ms
+            if not is_busy and self.used[key] + keep_ms <= self.model.time:
                 del self.configured[key]
 
 

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 HEAD_STARTS_MS_MAX = 4_000
 OWN_DELAY_MS_MAX = 3_600_000
-SHARED_MAX, KEYED_MAX = 4, 2
 Uses = tuple[LimitUse, ...]
 LimitId = tuple[str, str | None]  # (name, key)
 
@@ -58,6 +57,8 @@ class TaskLimits:
     is_resumed: bool = False
     pause_count: int = 0
     own_delay: int | None = None  # Set after it has paused a limit
+    paused: tuple[LimitId, int] | None = None  # That limit, and the end of the delay
+    paid: set[str] = field(default_factory=set)  # The quotas that its next start does not pay
 
     @property
     def needs(self) -> Uses:
@@ -70,6 +71,11 @@ class Definition:
     declared: LimitValue | None = None
     override: LimitValue | None = None
     versions: list[LimitValue] = field(default_factory=list)  # The declared values, oldest first
+    is_removed: bool = False
+
+    @property
+    def is_retired(self) -> bool:
+        return self.is_removed and not self.versions and self.override is None
 
 
 @dataclass
@@ -103,6 +109,10 @@ class NamedLimits:
             return None
         return own if own is not None and own.kind == definition.kind else definition.override or definition.declared
 
+    def is_retired(self, id: LimitId) -> bool:
+        definition, own = self.definitions.get(id[0]), self.account(id).override
+        return definition is not None and definition.is_retired and (own is None or own.kind != definition.kind)
+
     def running(self, id: LimitId) -> int:
         charges = [charge for one in self._tasks() for charge in one.limits.charges.values() if charge.time is not None]
         return sum(use[:2] == id for charge in charges for use in charge.uses)
@@ -123,7 +133,7 @@ class NamedLimits:
         value = self.value(id)
         if max(self.account(id).paused_until, self.account((id[0], None)).paused_until) > time:
             return False
-        if value is None:
+        if value is None or self.is_retired(id):
             return True
         if value.kind is LimitKind.CONCURRENCY:
             return self.running(id) < value.units
@@ -179,7 +189,9 @@ class NamedLimits:
 
     def billable(self, id: LimitId, cost: int) -> int:
         value = self.value(id)
-        return 0 if value is None or value.kind is LimitKind.CONCURRENCY else min(cost, value.units)
+        return (
+            0 if value is None or self.is_retired(id) or value.kind is LimitKind.CONCURRENCY else min(cost, value.units)
+        )
 
     def _add_debt(self, id: LimitId, units: int) -> None:
         account, value, now = self.account(id), self.value(id), self.model.time
@@ -223,8 +235,10 @@ class NamedLimits:
     def pending(self, task: Task) -> None:
         if (state := task.limits) is not None:
             own = self._slots(task) if state.is_resumed else state.own
-            state.needed_own = tuple(use for use in own if use.name not in [one.name for one in state.request])
-            state.own_delay = None
+            state.needed_own = tuple(
+                use for use in own if use.name not in {one.name for one in state.request} | state.paid
+            )
+            state.own_delay = state.paused = None
             self._note_waiting(task)
 
     def start(self, task: Task) -> None:
@@ -232,10 +246,15 @@ class NamedLimits:
             needs = {TASK_CHARGE: state.needed_own, PREPAID_CHARGE: state.request}
             state.charges = {number: self._take(uses) for number, uses in needs.items() if uses}
             state.wake_at, task.wake_ids = None, set()
+            if task.batch is None:
+                quotas = {name for name, definition in self.definitions.items() if definition.kind == LimitKind.QUOTA}
+                state.paid |= quotas & {use.name for use in state.needed_own}
 
     def refund(self, task: Task) -> None:
         for number in sorted(task.limits.charges) if task.limits else ():
             self._end(task, number, None)
+        if task.limits is not None:
+            task.limits.paid -= {use.name for use in task.limits.needed_own}
 
     def stop(self, task: Task, what: str | None) -> None:
         """End a lease. ``what`` is the outcome in the history, which a suspension lacks."""
@@ -243,6 +262,9 @@ class NamedLimits:
             for number in sorted(state.charges):
                 self._end(task, number, {})
             state.request = ()
+            state.paid &= set() if what == "continued" else {use.name for use in state.own}
+            if not (task.step_log and what in (None, "paused", "snoozed", "released", "crashed")):
+                state.paid = set(filter(self.model.manifests.limits.get, state.paid))
             state.own_delay = state.own_delay if what == "snoozed" else None
             state.is_resumed = state.is_resumed if what in ("released", "crashed") else what in (None, "paused")
 
@@ -266,7 +288,7 @@ class NamedLimits:
             if not uses:
                 return AcquireOutcome.WAITING
             held = [use.name for use in self._slots(task)] if task.limits else []
-            if any(use.name in held for use in uses) or self._merge(task, uses) is None:
+            if any(use.name in held for use in uses):
                 return InvalidRequest("")
             self.attach(task).charges[command.number] = Charge(uses, None)
         charge = task.limits.charges[command.number]
@@ -277,13 +299,10 @@ class NamedLimits:
             task.limits.charges[command.number] = self._take(charge.uses)
         return AcquireOutcome.GRANTED
 
-    @staticmethod
-    def _merge(task: Task, uses: Uses) -> Uses | None:
-        """Return the task's own limits together with ``uses``, or None if those are too many."""
-        merged = {use.name: use for use in (*(task.limits.own if task.limits else ()), *uses)}.values()
-        keyed = sum(use.key is not None for use in merged)
-        other_keyed = (task.spec.concurrency_key is not None) + (task.spec.rate_key is not None)
-        return tuple(sorted(merged)) if keyed + other_keyed <= KEYED_MAX and len(merged) - keyed <= SHARED_MAX else None
+    def _merge(self, task: Task, uses: Uses) -> Uses:
+        """Return the task's own limits together with ``uses``. There are too few names to exceed the maximum."""
+        kept = [use for use in self.attach(task).own if not self.is_retired(use[:2])]
+        return tuple(sorted({use.name: use for use in (*kept, *uses)}.values()))
 
     def settle(self, item: Settlement) -> int:
         carrier = self.model.batches.carrier(item.id, item.fence) if item.number == TASK_CHARGE else None
@@ -295,6 +314,9 @@ class NamedLimits:
             is_refunded = item.is_unused or item.pause is not None
             if not is_refunded and task.limits.charges[item.number].time is not None:
                 task.limits.pause_count = 0
+            if is_refunded and item.number == TASK_CHARGE:
+                used = {} if item.is_unused else dict(item.used)
+                task.limits.paid -= {use.name for use in task.limits.needed_own if not used.get(use.name)}
             refunds = {use.name: 0 for use in task.limits.charges[item.number].uses if is_refunded}
             self._end(task, item.number, None if item.is_unused else refunds | dict(item.used))
         return delay
@@ -306,6 +328,9 @@ class NamedLimits:
         delay = max(duration, min(duration * 2 ** max(0, state.pause_count - 1), OWN_DELAY_MS_MAX))
         if number == TASK_CHARGE:
             state.own_delay = delay
+        for item in self._tasks():
+            if item is task or (task.batch is not None and item.batch == task.batch):
+                item.limits.paused = (name, key), now + delay
         return delay
 
     def release(self, task: Task, body: list[Any]) -> None:
@@ -314,11 +339,9 @@ class NamedLimits:
         items, until, _is_further, *more = wait or [[], None, True]
         if task.cancelling:
             model.waits.wait(task, [items, until, True, *more])
-        elif adopted and (own := self._merge(task, uses_from_wire(adopted))) is not None:
-            self.attach(task).own = own
-            model.release(task, keeps_position=True)
         elif adopted:
-            model.fail(task, "failed", permanent="futile")
+            self.attach(task).own = self._merge(task, uses_from_wire(adopted))
+            model.release(task, keeps_position=True)
         else:
             request, position, task.pause = model.choices.request(task), task.position, None
             model.waits.wait(task, [items, until if request else 0, True, *more])
@@ -341,10 +364,39 @@ class NamedLimits:
             return Conflict("")
         self.declarations[command.session] = values
         for name, value in values.items():
-            versions = self.definitions.setdefault(name, Definition(value.kind)).versions
+            definition = self._define(name, value.kind)
+            if definition.is_removed:
+                self._mark_configured(name)
+            definition.is_removed, versions = False, definition.versions
             versions += [] if value in versions else [value]
         self._choose_versions()
         return None
+
+    def _define(self, name: str, kind: str) -> Definition:
+        if name in self.definitions and self.definitions[name].kind != kind:
+            self._delete(name)
+        return self.definitions.setdefault(name, Definition(kind))
+
+    def _delete(self, name: str) -> None:
+        del self.definitions[name]
+        for other in [other for other in self.accounts if other[0] == name]:
+            self.accounts[other].debt = Fraction(0)
+
+    def retire(self, name: str) -> None:
+        if name in self.definitions:
+            self._mark_configured(name)
+            self.definitions[name].is_removed = True
+
+    def _wake_rejected(self, id: LimitId) -> None:
+        for task in sorted(self._tasks(), key=lambda task: task.id):
+            paused, until = task.limits.paused or (None, 0)
+            if paused == id:
+                task.limits.paused, task.limits.pause_count = None, 0
+                if task.state is State.SCHEDULED and task.limits.own_delay is not None:
+                    task.due = self.model.time
+                    self.model.to_pending(task)
+                elif task.state is State.WAITING and task.reason == "asleep" and until > self.model.time:
+                    self.model.waits.wake(task)
 
     def on_session_end(self, session: bytes) -> None:
         self.declarations.pop(session, None)
@@ -353,13 +405,16 @@ class NamedLimits:
     def _choose_versions(self) -> None:
         for name, definition in self.definitions.items():
             current = [values.get(name) for values in self.declarations.values()]
+            if definition.is_removed and definition.versions:
+                self._mark_configured(name)
             definition.versions = [value for value in definition.versions if value in current]
             if definition.versions and definition.declared != definition.versions[-1]:
                 self._mark_configured(name)
                 definition.declared = definition.versions[-1]
 
-    def _is_other_kind(self, name: str, kind: str) -> bool:
-        return name in self.definitions and self.definitions[name].kind != kind
+    def _is_other_kind(self, name: str, kind: str, key: str | None = None) -> bool:
+        definition = self.definitions.get(name)
+        return definition is not None and definition.kind != kind and not (definition.is_retired and key is None)
 
     def _mark_configured(self, name: str) -> None:
         self.changed_at[name], self.configured_in[name] = self.model.time, self.model.index
@@ -370,7 +425,7 @@ class NamedLimits:
     def change(self, command: c.LimitChange) -> Any:
         name, key = id = command.name, command.key
         value = parse_value(command.kind, command.value) if command.change == "set" else None
-        if value is not None and self._is_other_kind(name, value.kind):
+        if value is not None and self._is_other_kind(name, value.kind, key):
             return Conflict("")
         if command.change == "pause" and not 1 <= command.duration_ms <= limits.DAY_MS:
             return InvalidRequest("")
@@ -383,16 +438,17 @@ class NamedLimits:
             account.paused_until = max(account.paused_until, self.model.time + command.duration_ms)
         elif command.change == "resume":
             self.accounts[id] = Account(account.override)
+            self._wake_rejected(id)
         elif key is not None:
             account.override = value
         elif value is not None:
-            self.definitions.setdefault(name, Definition(value.kind)).override = value
-        elif name in self.definitions:
-            self.definitions[name].override = None
-            if not self.definitions[name].versions:
-                del self.definitions[name]
-                for other in [other for other in self.accounts if other[0] == name]:
-                    self.accounts[other].debt = Fraction(0)
+            self._define(name, value.kind).override = value
+        elif definition := self.definitions.get(name):
+            if not definition.versions and name not in self.model.manifests.limits:
+                self._delete(name)
+            elif not definition.versions and definition.override is None:
+                self.retire(name)
+            definition.override = None
         return None
 
     # ---- comparison --------------------------------------------------------------------------------

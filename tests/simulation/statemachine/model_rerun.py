@@ -48,7 +48,7 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
         headers=tuple(sorted({**headers, "tq-again": str(UUID(bytes=command.task))}.items())),
         depends_on=tuple((id, ON_DONE) for id in sorted(parents)),
     )
-    item = model.submit(c.Submit([encode(spec)]))[0]
+    item = model.submit(c.Submit([encode(spec)]), fills=False)[0]
     if item[0] != SubmitOutcome.CREATED:
         return item[3] or Conflict("")
     task = model.tasks[item[2]]

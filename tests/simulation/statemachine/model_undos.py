@@ -68,7 +68,7 @@ class Undos:
         before = self.last(task)
         for number in list(task.undos_left):
             undo = task.undos[number]
-            outcome, _, existing_id, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]))[0]
+            outcome, _, existing_id, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]), fills=False)[0]
             if outcome == SubmitOutcome.QUEUE_FULL:
                 assert task.ended is not None
                 task.undo_at = model.time + min(max((model.time - task.ended) // 10, 1_000), 60_000)

@@ -301,6 +301,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.LIMITS_ACQUIRE: [number_id(1), 3 * limits.FENCE_ORDINALS, 0, [["api", None, draw(st.just(3) | odd)]]],
         Op.LIMITS_SETTLE: [[[number_id(1), 3 * limits.FENCE_ORDINALS, 0, [["api", 7]], False, draw(odd)]]],
         Op.BATCHES_DECLARE: [W1, [["echo", 64, 2_000, draw(st.just(["api"]) | odd)]]],
+        Op.MANIFEST_DECLARE: [W1, [["echo", "default", draw(odd), [], ["api"], [], None]], [["api", True]]],
         Op.HOOKS_REMOVE: ["echo", ["default"]],
         Op.UNDOS_HOLD: [[number_id(1)]],
         Op.LEASES_EXPIRE: [[[number_id(1), 1]]],

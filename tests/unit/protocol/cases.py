@@ -657,6 +657,15 @@ CASES: list[tuple[Message, str]] = [
         "00000007 ae 831819182af6",
     ),
     (
+        m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], manifest=[[["echo", "a", None, [], [], [], None]], [], False]),
+        "00000034 06 8a0250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f6f6f6838187646563686f6161f680"
+        "8080f680f4",
+    ),
+    (
+        m.HeartbeatReply(13, [], [], False, wants_manifest=True),
+        "00000007 85 850d8080f4f5",
+    ),
+    (
         m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], {}, None, [["echo", ["a"], ["dead"], b"spec"]]),
         "00000036 06 880250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f68184646563686f81616181646465"
         "61644473706563",

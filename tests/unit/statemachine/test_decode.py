@@ -89,6 +89,7 @@ EXAMPLES: list[Command] = [
     c.BatchesDeclare(SESSION, [["embed", 64, 2_000, ["api"]]]),
     c.HooksDeclare(SESSION, [["echo", ["default"], ["dead"], b"spec"]]),
     c.HooksRemove("echo", ["default"]),
+    c.ManifestDeclare(SESSION, [["echo", "mail", b"spec", ["rate_key"], ["api"], [], None]], [["api", False]]),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),
     c.NotesExpire(500),
 ]

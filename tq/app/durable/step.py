@@ -23,7 +23,7 @@ from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects, run_effects
 from tq.app.interfaces import codecs_of
-from tq.app.limit import Limit
+from tq.app.limit import Limit, reject_once
 from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
@@ -31,6 +31,7 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
+from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT, Context, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
 from tq.worker.durable.flush import aflush, flush
@@ -73,6 +74,7 @@ class _BaseStep(Generic[P, R]):
         if limits is not None:
             self._limits = CallLimits(f"step {self.identity.name}", limits, self.identity.definition.parameters)
             self._limits.check_functions()
+            reject_once(f"step {self.identity.name}", self._limits.limits)
         has_try_options = retry is not None or timeout is not None or limits is not None
         self._try_policy = TryPolicy.from_options(retry, timeout) if has_try_options else None
         # Threads that a task starts do not inherit its context. A step that is created inside a task therefore keeps
@@ -128,7 +130,10 @@ class _BaseStep(Generic[P, R]):
         context = CURRENT.get(None)
         if self._limits is None or context is None or context.channel is None:
             return None
-        bound = self._limits.bind(args, kwargs)
+        # If another version of the code gave the task this concurrency limit, the step runs in the task's slot.
+        charges = charges_of(context)
+        inherited = {use.name for use in charges.task_charge.uses if use.name not in charges.declared}
+        bound = self._limits.bind(args, kwargs, skipped=inherited & self._limits.slot_names)
         return StepLimits(context, self.identity.name, bound) if bound else None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:

@@ -21,7 +21,7 @@ from tq.app.call_limits import check_with_held, to_uses
 from tq.app.durable.effects import pause
 from tq.app.durable.step_call import StepCall
 from tq.app.effects import Effect, Effects
-from tq.app.limit import Limit
+from tq.app.limit import Limit, to_declarations
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.verdicts import Stopped
 from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of
@@ -55,12 +55,15 @@ class StepLimits:
         self._context = context
         self._name = name
         self._uses = to_uses(limits)
+        self._declared = to_declarations(limits)
         self._charges = charges_of(context)
         self._step_log = context.ensure_step_log()
         self._charge: Charge | None = None  # The charge for the next try, from its grant until the try starts.
         self._request: Handoff[LimitResponse] | None = None  # The latest request for that charge.
         held_uses = [use for charge in self._charges.in_scope() for use in charge.uses]
-        check_with_held(name, limits, self._charges.task_charge.uses, held_uses)
+        declared = self._charges.declared
+        task_uses = tuple([declared[use.name] for use in self._charges.task_charge.uses if use.name in declared])
+        check_with_held(name, limits, task_uses, held_uses)
 
     def acquire(self, call: StepCall) -> Effects[None]:
         """Wait until the broker has charged the limits for one try. The task may be suspended meanwhile."""
@@ -154,7 +157,7 @@ class StepLimits:
         """
         self._check_open()
         wait_ms = max(0, until_ms - self._step_log.now_ms)
-        self._request = self._charges.acquire(charge, self._name, wait_ms, is_idle=is_idle)
+        self._request = self._charges.acquire(charge, self._name, wait_ms, is_idle=is_idle, declared=self._declared)
         response = yield self._wait_for(self._request)
         if isinstance(response, TqError):
             raise _translate_rejection(response)

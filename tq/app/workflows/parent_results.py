@@ -54,7 +54,7 @@ class ParentResults:
                 marked_name, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), marked_name))
             )
         fetch_all_inputs(context)
-        return self._bind_all(inputs)
+        return self.bind_all(inputs)
 
     async def abind(self, context: Context) -> dict[str, Any]:
         """Return the results of a task's parents as keyword arguments for its ``async def`` function.
@@ -72,7 +72,7 @@ class ParentResults:
                 marked_name, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, marked_name))
             )
         await afetch_all_inputs(context)
-        return self._bind_all(inputs)
+        return self.bind_all(inputs)
 
     def _bind_iterable(self, marked_name: str, iterable: Any) -> dict[str, Any]:
         """Return the argument that lets a function read a group's results lazily, as ``{parameter name: value}``.
@@ -133,7 +133,7 @@ class ParentResults:
         hint = self._hints.get(marked_name.lstrip(GROUP_MARKERS), Any)
         return None if stream_type(hint, is_async=self._is_async) is None else marked_name
 
-    def _bind_all(self, inputs: Inputs) -> dict[str, Any]:
+    def bind_all(self, inputs: Inputs) -> dict[str, Any]:
         """Convert the results of all parent tasks, which are already fetched, and return them by parameter name.
 
         Each ``marked_name`` is a parameter name, with a marker as its prefix if it receives a group's results. An empty

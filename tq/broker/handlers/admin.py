@@ -132,6 +132,8 @@ class AdminHandlers:
         for start in range(0, len(sessions), WORKERS_PER_CHUNK):
             lease_counts = self._leadership.leases.lease_counts()
             for session, worker in sessions[start : start + WORKERS_PER_CHUNK]:
+                if self._replica.machine.manifests.publishes_queues(session):
+                    worker.info = {**worker.info, "publish_options": True}
                 if visible.find_hidden(worker.queues):
                     rows.append(
                         _encode_worker(

@@ -20,16 +20,19 @@ from tq.broker.replica.replica import Replica
 from tq.model.hooks import HookDeclaration, HookView, check_template
 from tq.protocol import messages as m
 from tq.statemachine import commands
+from tq.statemachine.hooks.hook_index import HookIndex
 
 
-def restrict_declarations(requester: Requester, rows: list[list[Any]]) -> list[list[Any]]:
+def restrict_declarations(requester: Requester, existing: HookIndex, rows: list[list[Any]]) -> list[list[Any]]:
     """Return a worker's declarations without the watched queues that its API key may not see.
 
-    Raises ``PermissionDenied`` if the key may not submit to a hook's queue.
+    Raises ``PermissionDenied`` if the key may not submit to a hook's queue, or may not see the hook that it replaces.
     """
     permitted, declarations = requester.principal.queues, [HookDeclaration(*row) for row in rows]
     check_queues(requester, [check_template(hook.template).queue for hook in declarations])
-    return [list(hook._replace(queues=[name for name in hook.queues if name in permitted])) for hook in declarations]
+    restricted = [hook._replace(queues=[name for name in hook.queues if name in permitted]) for hook in declarations]
+    existing.check_visible(restricted, permitted)
+    return list(map(list, restricted))
 
 
 @attrs.frozen(eq=False)

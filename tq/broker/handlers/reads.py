@@ -201,8 +201,10 @@ class ReadHandlers:
             if queries.state_of(txn, message.id) == "pending" and self._try_forward(requester, message):
                 return
             is_visible = visibility_check(txn, requester)
-            workers = Workers(txn, self._reports_draining)
-            explanation, facts = queries.explain(txn, message.id, self._replica.log_time.now_ms(), workers, is_visible)
+            workers = Workers(txn, self._reports_draining, self._replica.machine.manifests.declared_queue)
+            explanation, facts = queries.explain(
+                txn, message.id, self._replica.log_time.now_ms(), workers, is_visible, requester.principal.queues
+            )
             requester.send(
                 m.ExplainReply(
                     message.rid, self._replica.applied_index, explanation, self.prepare_task(requester, facts)

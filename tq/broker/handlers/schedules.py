@@ -18,6 +18,7 @@ from tq import limits
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import check_new_id, check_queues, merge_hidden, scope_operation_id
+from tq.broker.authz.stored_tasks import resolve_queue
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
 from tq.broker.core.handler_table import handles
 from tq.broker.core.periodic import Propose
@@ -85,7 +86,9 @@ class CronHandlers:
             )
         if change == "run":
             check_new_id(requester, message.operation)
-        command, size = _build_command(message, actor, requester)
+            if (schedule := crons.find(self._replica.txn, name)) is not None:  # The run may be redirected.
+                resolve_queue(self._replica.machine, requester, schedule.plan.task)
+        command, size = _build_command(message, actor, requester, self._replica.machine)
 
         def reply(_result: Any, index: int) -> m.Message:
             txn = self._replica.txn
@@ -218,7 +221,9 @@ def _name_conflict() -> Conflict:
     return Conflict("this name is already used by another schedule. Choose a different name")
 
 
-def _build_command(message: m.SetCron, actor: str, requester: Requester) -> tuple[commands.Command, int]:
+def _build_command(
+    message: m.SetCron, actor: str, requester: Requester, machine: StateMachine
+) -> tuple[commands.Command, int]:
     """Convert a request to set, remove, run, pause or resume a schedule into a command for the Raft log.
 
     Return the command, and the approximate size in bytes of the task that it stores or submits. ``actor`` is recorded
@@ -234,6 +239,8 @@ def _build_command(message: m.SetCron, actor: str, requester: Requester) -> tupl
             plan = arguments.get("plan")
             if not isinstance(plan, dict):
                 raise InvalidRequest.of("plan", plan, "must be a map")
+            if isinstance(task := plan.get("task"), bytes):
+                plan = {**plan, "task": resolve_queue(machine, requester, task)}
             return commands.CronSet(operation_id, name, plan, actor), len(_validate_plan(plan, requester).task)
         case "remove":
             return commands.CronRemove(operation_id, name), 0

@@ -11,6 +11,7 @@ from tq import limits
 from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
 from tq.broker.authz.auditing import Auditor
+from tq.broker.authz.stored_tasks import resolve_queue
 from tq.broker.core.deferred_replies import make_responder, run_or_send_error
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
@@ -51,6 +52,7 @@ class SignalHandlers:
             # The receiver is an encoded task. Reject it if it is too complex, contains a secret or is for a hidden
             # queue.
             check_value_count("to", [to], len(to))
+            to = resolve_queue(self._replica.machine, requester, to)
             rejected = secret_scan.check_specs([to]) or queue_filter.find_hidden_specs(
                 self._replica.txn, requester, [to]
             )

@@ -34,14 +34,18 @@ from tq.broker.replica.replica import Replica
 from tq.config import LeasesSection
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, TqError
 from tq.model import cbor
+from tq.model.declared_options import KEY_MARK
 from tq.model.divergence import Divergence
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT, Feature
 from tq.model.failure_facts import REASON_CHARS_MAX
 from tq.model.positions import FAIL_FACTS, WAIT_AWAITED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
+from tq.statemachine.apply import StateMachine
+from tq.statemachine.decode import encode
 from tq.statemachine.durable import continue_as_new, record_ids, undo
+from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.views import last_log_lines
 from tq.store.txn import ReadTxn
 from tq.system import Random
@@ -82,7 +86,8 @@ class WorkerHandlers:
                 message.rid, index, lease_config.lease_ms, lease_config.heartbeat_ms, lease_config.session_ms
             )
 
-        respond, declarations = make_responder(requester, message.rid, reply), _list_declarations(requester, message)
+        respond = make_responder(requester, message.rid, reply)
+        declarations = _list_declarations(requester, message, self._replica.machine)
 
         def declare_next(result: object, index: int) -> None:
             """Propose the declarations only after the session has opened, because it may belong to another API key."""
@@ -90,7 +95,7 @@ class WorkerHandlers:
                 respond(result, index)
                 return
             command = declarations.pop(0)
-            operations, size = len(command.declarations), SESSION_COMMAND_BYTES + len(cbor.dumps(command.declarations))
+            operations, size = max(1, len(command.declarations)), len(encode(command))
             run_or_send_error(
                 requester, message.rid, lambda: self._leadership.propose(command, operations, size, declare_next)
             )
@@ -138,7 +143,12 @@ class WorkerHandlers:
         worker.stats = secret_scan.mask_values(message.stats)
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
         self._leadership.leases.record_running_steps(message.session, message.tasks, message.steps or [])
-        requester.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
+        machine = self._replica.machine
+        lacks_manifest = machine.format >= MANIFESTS_FORMAT and message.session not in machine.manifests.by_session
+        wants_manifest = lacks_manifest and Feature.MANIFEST in worker.types
+        requester.send(
+            m.HeartbeatReply(message.rid, cancel, lost, machine.should_drain(message.session), wants_manifest)
+        )
         if lost:
             self._hold_undos(requester, lost)
 
@@ -248,7 +258,7 @@ class WorkerHandlers:
         for _id, _fence, outcome, body in items:
             if outcome == LIMITED:
                 adopted, wait = body
-                check_queues(requester, [name for name, _key, _cost in adopted])
+                check_queues(requester, [name for name, _key, _cost in adopted if not name.startswith(KEY_MARK)])
                 secret_scan.check_text(adopted)
                 size += len(cbor.dumps(body))
                 awaited_count += 0 if wait is None else len(wait[WAIT_AWAITED])
@@ -433,15 +443,22 @@ def _split_report(txn: ReadTxn, items: list[Any]) -> list[tuple[list[Any], int]]
     return [*parts, (part, total)]
 
 
-def _list_declarations(
-    requester: Requester, message: m.RegisterWorker
-) -> list[commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare]:
-    """Return the commands that declare a registering worker's named limits, completion hooks and batches."""
-    declarations: list[commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare] = []
+_Declaration = commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare | commands.ManifestDeclare
+
+
+def _list_declarations(requester: Requester, message: m.RegisterWorker, machine: StateMachine) -> list[_Declaration]:
+    """Return the commands that declare the parts of a registering worker's app."""
+    declarations: list[_Declaration] = []
     if message.limits:
         declarations.append(commands.LimitsDeclare(message.session, message.limits))
     if message.hooks:
-        declarations.append(commands.HooksDeclare(message.session, restrict_declarations(requester, message.hooks)))
+        hooks = restrict_declarations(requester, machine.hooks, message.hooks)
+        declarations.append(commands.HooksDeclare(message.session, hooks))
     if message.batches:
         declarations.append(commands.BatchesDeclare(message.session, message.batches))
+    if message.manifest is not None:
+        tasks, declared_limits, is_required = message.manifest
+        # An app that has not opted in must not end the downgrade window. A heartbeat reply asks for its manifest later.
+        if is_required or machine.format >= MANIFESTS_FORMAT:
+            declarations.append(commands.ManifestDeclare(message.session, tasks, declared_limits))
     return declarations

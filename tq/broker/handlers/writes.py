@@ -29,6 +29,7 @@ from tq.model.enums import JOB_PURGE, JOB_RETRY, SubmitOutcome
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.access import scoped_submit
+from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.views import queries
 from tq.system import Clock
 
@@ -67,8 +68,9 @@ class WriteHandlers:
         txn = self._replica.txn
         groups = message.groups or []
         queue_filter.check_groups(txn, requester, groups)
-        forbidden = queue_filter.find_hidden_specs(txn, requester, message.specs, [id for id, *_ in groups])
-        conflicts = scoped_ids.find_conflicting_specs(txn, requester, message.specs, self._replica.log_time.now_ms())
+        specs = list(map(self._replica.machine.manifests.preview, message.specs))
+        forbidden = queue_filter.find_hidden_specs(txn, requester, specs, [id for id, *_ in groups])
+        conflicts = scoped_ids.find_conflicting_specs(txn, requester, specs, self._replica.log_time.now_ms())
         self.submit(
             requester, message, conflicts | forbidden, scoped_ids.make_submit_filter(txn, requester, message.specs)
         )
@@ -143,7 +145,7 @@ class WriteHandlers:
         scope, has_groups = requester.principal.queues, isinstance(command, commands.SubmitGroups)
         if (
             scope.is_unrestricted
-            or not scoped_submit.is_needed(command.specs, has_groups=has_groups)
+            or not scoped_submit.is_needed(command.specs, has_groups=has_groups, has_manifests=self._may_have_manifests)
             or self._format_error(commands.SubmitScoped.SINCE) is not None
         ):
             return command
@@ -151,6 +153,14 @@ class WriteHandlers:
             # A submission with groups is always atomic. ``by`` is the running task that makes it, if any.
             return commands.SubmitScoped(command.specs, True, list(scope.patterns), command.groups, command.by)
         return commands.SubmitScoped(command.specs, command.atomic, list(scope.patterns))
+
+    @property
+    def _may_have_manifests(self) -> bool:
+        """Whether a manifest may be stored before a command that is proposed now.
+
+        A cluster that has not used SUBMIT_SCOPED's format is exempt, because the command would prevent its downgrade.
+        """
+        return self._replica.machine.format >= commands.SubmitScoped.SINCE and not self._format_error(MANIFESTS_FORMAT)
 
     def _submit_with_rejections(
         self,

@@ -106,6 +106,7 @@ class ClaimManager:
         # An ordered set of the queues and task types for which an applied claim may have left ready tasks behind.
         self._to_recheck: dict[QueueAndType, None] = {}
         self._is_stopped = False
+        self._orphaned_hooks: dict[str, list[str]] = {}  # Those that the parked claims take into account.
         self._log_time_ms = log_time_ms
         self.batch_waits = BatchWaits(context.deadlines, self._batch_delay_ms, self._wake_for_batch)
 
@@ -149,7 +150,9 @@ class ClaimManager:
         now_ms = self._clock.monotonic_ms()
         # A worker lists the optional features that it supports (``FEATURES``) among its task types, so separate the
         # two.
-        types_and_features = frozenset(types)
+        types_and_features, machine = frozenset(types), self._applier.machine
+        if machine.hooks.orphaned:
+            types_and_features |= frozenset(machine.hooks.aliases(machine.manifests.by_session.get(claim.session)))
         request = ParkedClaim(
             requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms, with_waits
         )  # fmt: skip
@@ -218,6 +221,9 @@ class ClaimManager:
         A claim can leave tasks behind, for example if it took tasks of higher priority. Tasks that an already proposed
         claim may take are not offered again.
         """
+        if (orphaned := self._applier.machine.hooks.orphaned) and orphaned is not self._orphaned_hooks:
+            self._orphaned_hooks = orphaned
+            self.clear(None)  # The workers claim again, and then also take the calls of renamed hooks.
         if self.batch_waits.to_review:
             self.batch_waits.review()
         if not self._to_recheck:

@@ -19,7 +19,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
-from tq.model import failure_facts
+from tq.model import failure_facts, manifest
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
 from tq.model.status import (
@@ -45,6 +45,7 @@ from tq.statemachine.log_formats import (
     FAILURE_FACTS_FORMAT,
     HOOKS_FORMAT,
     LIMITS_FORMAT,
+    MANIFESTS_FORMAT,
     VALUES_FORMAT,
 )
 from tq.version import VERSION
@@ -129,6 +130,7 @@ class StatusReporter:
             "hooks": HOOKS_FORMAT,
             "values": VALUES_FORMAT,
             "batches": BATCHES_FORMAT,
+            manifest.FEATURE: MANIFESTS_FORMAT,
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.

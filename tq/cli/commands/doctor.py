@@ -38,6 +38,8 @@ PROBLEM_STATE = "wrong"
 
 Row = dict[str, Any]
 
+_UNSERVED_TYPES_MAX = 20  # Each takes two requests.
+
 
 def register(app: typer.Typer) -> None:
     app.command("doctor", short_help="Diagnose problems with a node and its cluster.")(doctor)
@@ -208,6 +210,8 @@ def _check_cluster(
         is_problem = not problem.about or problem.urgency == "now"
         subject, text = problem.code.replace("_", " "), str(problem) + format_fix(problem)
         yield _build_finding(None, subject, text, is_problem=is_problem, state_otherwise="note")
+    if any(problem.code == "no_worker" for problem in problems):
+        yield from _check_declared_queues(client)
     yield from _check_retention(client, status)
     yield from _check_schedules(client)
     yield from _check_limits(client)
@@ -222,6 +226,30 @@ def _check_retention(client: Client, status: ClusterStatus) -> Iterator[Row]:
         return
     if warning is not None:
         yield _build_finding(None, "retention", warning, is_problem=True)
+
+
+def _check_declared_queues(client: Client) -> Iterator[Row]:
+    """Yield a problem for each task type that has no worker in one queue, while its code declares another."""
+    try:
+        workers = client.workers()
+        unserved = [
+            (queue.name, type_)
+            for queue in client.queues()
+            for type_ in queue.ready_types
+            if not any(queue.name in worker.queues and type_ in worker.types for worker in workers)
+        ]
+        for queue, type_ in unserved[:_UNSERVED_TYPES_MAX]:
+            for task in client.list(queue=queue, type=type_, state="pending", limit=1).tasks:
+                if declared := client.explain(task.id).facts.get("declared_queue"):
+                    text = (
+                        f"Tasks of type {type_} are pending in queue {queue}, but their code declares queue {declared}. "
+                        f"Run them with `{quote_command('tq worker MODULE --queues {}', queue)}`. For new tasks, name "
+                        "the queue in each submission, or use `App(publish_options=True)`"
+                    )
+                    yield _build_finding(None, "declared queue", text, is_problem=True)
+    except TqError as error:
+        text = f"Declared queues were not checked: {error.message}"
+        yield _build_finding(None, "declared queue", text, state_otherwise="note")
 
 
 def _check_limits(client: Client) -> Iterator[Row]:

@@ -87,7 +87,8 @@ def set_(
 def unset(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Remove an override.
 
-    Without --key, this also deletes the limit if no running worker declares it.
+    Without --key, this also deletes the limit if no deployed app declares it. A limit without an override that only
+    stopped workers declare is retired, which keeps its usage.
 
     Example: tq limits unset llm.requests
     """

@@ -121,7 +121,8 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
     except TqError:
         return QueueChoice(chosen)
     served_queues = list(dict.fromkeys(name for worker in workers if type in worker.types for name in worker.queues))
-    if chosen in served_queues:
+    is_published = any(type in worker.types and worker.info.get("publish_options") for worker in workers)
+    if chosen in served_queues or (is_published and chosen == DEFAULT_QUEUE):  # The broker chooses a published queue.
         return QueueChoice(chosen)
     if queue is None and served_queues and can_reroute:
         chosen = served_queues[0] if len(served_queues) == 1 else _find_recent_queue(client, type, served_queues)

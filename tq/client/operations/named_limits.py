@@ -40,7 +40,7 @@ class LimitInfo:
         name: The limit's name.
         kind: ``rate``, ``concurrency`` or ``quota``, or None if the limit is undeclared.
         value: The value in effect, such as ``"100/s"``.
-        source: ``code`` or ``override``.
+        source: ``code``, ``override``, or ``retired`` if a deploy has removed the limit, which is then not enforced.
         declared: The value in the workers' code.
         workers: The number of workers that declare the limit.
         used: The slots in use, the units of a quota's current period, or the units that a rate has yet to pay off.
@@ -134,7 +134,10 @@ class LimitOperations(BaseOperations):
     def unset_limit(
         self, name: str, *, key: str | None = None, timeout: float | None = None
     ) -> Operation[LimitInfo | None]:
-        """Remove an override. Without a key, this also deletes the limit if no running worker declares it.
+        """Remove an override.
+
+        Without a key, this also deletes the limit if no deployed app declares it. A limit without an override that only
+        stopped workers declare is retired, which keeps its usage.
 
         Args:
             name: The limit's name.

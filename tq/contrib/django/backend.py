@@ -10,6 +10,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
+from tq.app.call_limits import to_uses
 from tq.app.options import check_names
 from tq.client.specs import TaskSpec
 from tq.contrib.django import task_options
@@ -102,6 +103,8 @@ class TqBackend(Base):  # type: ignore[misc]
             errors=[],
             worker_ids=[],
         )
+        options = self.app.get_task_options(task)
+        limits = task_options.build_limits(task, options)
         spec = TaskSpec(
             task.module_path,
             to_json({"args": result.args, "kwargs": result.kwargs}),
@@ -111,7 +114,8 @@ class TqBackend(Base):  # type: ignore[misc]
             headers=build_headers(task),
             content_type=JSON,
             id=id,
-            **task_options.build_spec_fields(self.app.get_task_options(task), tuple(result.args), result.kwargs),
+            limits=() if limits is None else to_uses(limits.bind(result.args, result.kwargs)),
+            **task_options.build_spec_fields(options, tuple(result.args), result.kwargs),
         )
 
         def submit() -> Any:

@@ -8,9 +8,12 @@ from inspect import iscoroutinefunction
 from traceback import format_exception
 from typing import Any, Final
 
+import attrs
 from django.utils import timezone
 
 from tq.app.app import App
+from tq.app.call_limits import CallLimits
+from tq.app.declarations import require_limits
 from tq.app.definition import BadArguments
 from tq.app.options import make_permanence_check
 from tq.client.specs import Retry
@@ -25,8 +28,9 @@ from tq.contrib.django.task_encoding import (
     set_frozen_fields,
     to_json,
 )
-from tq.contrib.django.task_options import NO_RETRY
+from tq.contrib.django.task_options import NO_RETRY, build_limits, describe
 from tq.errors import InvalidRequest
+from tq.model.manifest import Manifest
 from tq.verdicts import Fatal, Snooze, deciding
 from tq.worker.attempts.outcomes import Result
 from tq.worker.context import Context
@@ -65,7 +69,7 @@ class DjangoApp(App):
             )
             # A task is not retried by default. An explicit `retry=None` selects tq's standard policy.
             retry = options.get("retry", NO_RETRY) or Retry()
-            runner = TaskRunner(task, self._alias, retry, is_permanent)
+            runner = TaskRunner(task, self._alias, retry, is_permanent, build_limits(task, options))
             is_async = iscoroutinefunction(task.func)
             handlers.register(
                 path,
@@ -76,6 +80,15 @@ class DjangoApp(App):
             )
         return handlers
 
+    def _build_manifest(self, *, has_schedules: bool) -> Manifest:
+        tasks = []
+        for task in find_imported_tasks().values():
+            options = self.get_task_options(task)
+            tasks.append(describe(task, options))
+            for limit in options.get("limits") or ():
+                self._limits.add(limit)  # Another app may have created it.
+        return attrs.evolve(super()._build_manifest(has_schedules=has_schedules), tasks=tasks)
+
     @property
     def queues(self) -> list[str]:
         """The backend's ``QUEUES``, or the queues of the imported tasks if the backend allows any queue."""
@@ -85,7 +98,9 @@ class DjangoApp(App):
 class TaskRunner:
     """Runs the attempts of one Django task, and sends Django's task signals."""
 
-    def __init__(self, task: Any, alias: str, retry: Retry, is_permanent: GivesUp) -> None:
+    def __init__(
+        self, task: Any, alias: str, retry: Retry, is_permanent: GivesUp, limits: CallLimits | None = None
+    ) -> None:
         """Create the runner for a Django task of the ``TASKS`` backend ``alias``.
 
         ``is_permanent`` applies the task's ``retry_on`` and ``give_up_on`` options to an error.
@@ -93,6 +108,7 @@ class TaskRunner:
         self._task = task
         self._alias = alias
         self._retry = retry
+        self._limits = limits
         self._is_permanent = is_permanent
 
     def run(self, payload: bytes, context: Context) -> Result:
@@ -149,6 +165,7 @@ class TaskRunner:
             args, kwargs = decode_arguments(payload)
         except InvalidRequest as error:
             raise BadArguments(error) from error
+        require_limits(self._limits, context, args, kwargs)
         # ``context.attempt`` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()

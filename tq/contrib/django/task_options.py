@@ -6,10 +6,22 @@ The options are stored on the function, so that the same code also runs on other
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from tq.app.options import DECLARATION_OPTIONS, KEY_OPTIONS, check_names, make_permanence_check, static_spec_fields
+from tq.app.arguments import Parameters
+from tq.app.call_limits import CallLimits
+from tq.app.declarations import describe_task
+from tq.app.options import (
+    DECLARATION_OPTIONS,
+    KEY_OPTIONS,
+    check_names,
+    check_tags,
+    make_permanence_check,
+    static_spec_fields,
+)
 from tq.client.specs import Retry, TaskSpec, encode
+from tq.model.manifest import TaskDeclaration
 from tq.model.task_spec import parse
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -79,10 +91,26 @@ def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: 
         if (key := values.get(name)) is not None
     }
     spec_fields = _build_static_fields(values) | keys
+    if callable(tags := values.get("tags")):
+        spec_fields["tags"] = check_tags(tags(*args, **kwargs) or ())
     for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
         if spec_fields.get(name) is None:  # This call has no key, so the limit does not apply.
             spec_fields.pop(limit, None)
     return spec_fields
+
+
+def build_limits(task: Any, values: Mapping[str, Any]) -> CallLimits | None:
+    """Return the named limits in a Django task's tq options. Their functions do not receive the ``TaskContext``."""
+    if not values.get("limits"):
+        return None
+    function = partial(task.func, None) if task.takes_context else task.func
+    return CallLimits(f"task {task.module_path}", values["limits"], Parameters(function, task.module_path))
+
+
+def describe(task: Any, values: Mapping[str, Any]) -> TaskDeclaration:
+    """Return a Django task as the manifest lists it."""
+    declared = {name: value for name, value in values.items() if name not in WORKER_OPTIONS}
+    return describe_task(task.module_path, {"retry": NO_RETRY, "queue": task.queue_name, **declared})
 
 
 def _build_static_fields(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from typing import Any, Final
 import attrs
 
 from tq.model.enums import Outcome
+from tq.model.manifest import LimitDeclaration, Manifest, TaskDeclaration
 from tq.model.named_limits import (
     FIRST_REQUEST,
     PREPAID_CHARGE,
@@ -37,6 +38,7 @@ TENANTS: Final = ("ana", "ben")
 TASKS_MAX: Final = 40
 SLOTS: Final = 3
 COST_MAX: Final = 5
+VERSIONS: Final = 3
 
 
 class LimitedSubmitter(Actor):
@@ -67,7 +69,7 @@ class LimitedSubmitter(Actor):
         uses = (LimitUse("budget"), LimitUse("tenant", tenant), LimitUse("tokens", None, 1 + below(COST_MAX)))
         return Spec(
             self.random.bytes(16), TYPE, b"", QUEUES[below(len(QUEUES))], 100 + 50 * below(2), retry=Retry(3, 100),
-            timeout_ms=2_000, fair_key=tenant if self.chance(30) else None,
+            timeout_ms=2_000 if self.chance(50) else None, fair_key=tenant if self.chance(30) else None,
             limits=tuple([use for use in uses if self.chance(60)]),
         )  # fmt: skip
 
@@ -94,7 +96,12 @@ class LimitedWorker(SessionWorker[_Run]):
 
     def __init__(self, workload: Workload, name: str) -> None:
         declared = [[limit, str(value.kind), str(value)] for limit, value in LIMITS.items()]
-        super().__init__(workload, name, [TYPE], QUEUES, SLOTS, limits=declared)
+        super().__init__(workload, name, [TYPE], QUEUES, SLOTS, limits=declared, manifest=_build_manifest(0))
+
+    def act(self) -> None:
+        if not self.workload.is_draining and self.chance(1):
+            self.redeploy(manifest=_build_manifest(self.random.below(VERSIONS)))
+        super().act()
 
     def on_grants(self, grants: list[GrantRow]) -> None:
         for grant in grants:
@@ -153,6 +160,13 @@ class LimitedWorker(SessionWorker[_Run]):
 
         settlement = Settlement(run.id, run.fence, number, used, self.chance(10), pause)
         run.request = (on_reply, m.SettleLimits, (self.session, [settlement.to_wire()]))
+
+
+def _build_manifest(version: int) -> list[Any]:
+    """Return the manifest of one version of the workers' app. Each publishes another timeout."""
+    options = encode(Spec(bytes(16), TYPE, b"", QUEUES[0], timeout_ms=2_001 + version))
+    limits = [LimitDeclaration(name, value.kind, str(value)) for name, value in LIMITS.items()]
+    return Manifest([TaskDeclaration(TYPE, QUEUES[0], options)], limits, publishes_options=True).to_wire([TYPE])
 
 
 def _ignore(_reply: Any) -> None:

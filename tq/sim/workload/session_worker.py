@@ -75,6 +75,13 @@ class SessionWorker(Actor, Generic[_Run]):
 
         run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))
 
+    def redeploy(self, **declarations: Any) -> None:
+        """Close the session, abandon its runs, and register again with changed declarations."""
+        if self._is_registered:
+            self.request(lambda _reply: None, m.DeregisterWorker, self.session)
+            self.session, self._is_registered = self.random.bytes(16), False
+            self._declarations |= declarations
+
     def act(self) -> None:
         if not self._is_registered:
             if not self.in_flight:

@@ -3,7 +3,7 @@
 A task whose unique key is held is a duplicate, and its dependents in the same request depend on the holder instead. The
 leader rejects such a task if the holder is hidden, but the holder may be submitted between that check and this entry.
 The check is therefore repeated here. If it fails, nothing is submitted. The client then sends the request again, and
-the leader's check gives the precise response.
+the leader's check gives the precise response. The same applies to a published queue that changes in between.
 """
 
 from __future__ import annotations
@@ -12,23 +12,29 @@ from collections.abc import Iterator, Sequence
 
 from tq.auth.permissions import QueueScope
 from tq.errors import Backpressure, TqError
+from tq.model.declared_options import DEFAULT_QUEUE
 from tq.model.task_spec import Spec, parse_each
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SubmitGroups, SubmitScoped
+from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 
 
-def is_needed(specs: Sequence[bytes], *, has_groups: bool) -> bool:
+def is_needed(specs: Sequence[bytes], *, has_groups: bool, has_manifests: bool = False) -> bool:
     """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
     If an existing task already holds a submitted task's deduplication key (``unique``), the existing task takes its
     place. Dependencies and groups in the submission then refer to the existing task, which may be in a queue that the
     API key must not access. The check is therefore needed if the submission has both a deduplication key and a
-    dependency or group.
+    dependency or group. With manifests, any task may receive such a key, and one in the default queue may be
+    redirected.
     """
     tasks = list(_parse_valid(specs))
-    return any(task.unique for task in tasks) and (has_groups or any(task.depends_on for task in tasks))
+    has_references = has_groups or any(task.depends_on for task in tasks)
+    if has_manifests:
+        return has_references or any(task.queue == DEFAULT_QUEUE for task in tasks)
+    return has_references and any(task.unique for task in tasks)
 
 
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
@@ -41,7 +47,10 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     holder and reports the actual problem.
     """
     scope = QueueScope(tuple(command.queues))
-    for task in _parse_valid(command.specs):
+    filled = list(map(ctx.manifests.preview, command.specs))
+    for submitted, task in zip(_parse_valid(command.specs), _parse_valid(filled), strict=True):
+        if ctx.state_format >= MANIFESTS_FORMAT and submitted.queue == DEFAULT_QUEUE and task.queue not in scope:
+            return Backpressure("a deploy has just changed the queue of one of these tasks. Try again", retry_after=0)
         holder = queries.unique_holder(ctx.txn, task, ctx.time_ms)
         if holder is not None and scope.find_hidden(queries.queues_of(ctx.txn, holder) or ()):
             return Backpressure("another request took one of these unique keys first. Try again", retry_after=0)

@@ -26,10 +26,11 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest, SessionLost, TqError
 from tq.model.enums import EventKind, Feature, State
-from tq.model.named_limits import GrantedLimits
+from tq.model.named_limits import GrantedLimits, LimitUse
 from tq.model.positions import GRANT_CHECKPOINT, GRANT_LIMITS, GRANT_SPEC
+from tq.model.task_spec import encode, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import checkpoint, priority_aging
+from tq.statemachine.attempts import checkpoint, feature_queues, priority_aging
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.batches import batch_claim
 from tq.statemachine.batches.batch_claim import BatchClaim
@@ -104,6 +105,10 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     queue_names = dict.fromkeys(command.queues or session.queues)
     queues = [queue_numbers[name] for name in queue_names if name in queue_numbers]
     lanes = aging_lanes = session.claimable_lanes(ctx.types)
+    if ctx.hooks.orphaned:
+        aliases = ctx.hooks.aliases(ctx.manifests.by_session.get(session.id))
+        numbers = [ctx.types.numbers[name] for name in aliases if name in ctx.types.numbers]
+        lanes = aging_lanes = lanes | feature_queues.claimable_lanes(numbers, session.features)
     gated = None
     if ctx.named_limits.lanes.by_number and Feature.LIMITS in session.features:
         gated = ClaimableLanes(ctx, queues, lanes)
@@ -558,6 +563,10 @@ def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
     Five optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, the current log time,
     the named limits and the batch. Only a task with step records gets the time. Unused trailing fields are omitted.
     """
+    if ctx.hooks.orphaned and task.flags & t.HAS_PARENTS:
+        aliases = ctx.hooks.aliases(ctx.manifests.by_session.get(task.session))
+        if (hook := aliases.get(ctx.types.names[task.type])) is not None:
+            spec = encode(parse(spec)._replace(type=hook))
     grant = [
         spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
@@ -570,13 +579,24 @@ def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
         return [*grant, checkpoint_data, task_inputs or None, None, batch_limits, task.named.batch_fence]
     if task.named is not None and (task.named.own or task.named.request):
         log_time_ms = ctx.time_ms if step_log.count_records(ctx.txn, task) else None
-        granted = GrantedLimits(task.named.own, task.named.request)
+        own = _without_outdated(ctx, task, task.named.own) if ctx.manifests.rekeyed else task.named.own
+        granted = GrantedLimits(own, task.named.request)
         return [*grant, checkpoint_data, task_inputs or None, log_time_ms, granted.to_wire()]
     if step_log.count_records(ctx.txn, task):
         return [*grant, checkpoint_data, task_inputs or None, ctx.time_ms]
     if task_inputs:
         return [*grant, checkpoint_data, task_inputs]
     return grant if checkpoint_data is None else [*grant, checkpoint_data]
+
+
+def _without_outdated(ctx: ApplyContext, task: Task, uses: tuple[LimitUse, ...]) -> tuple[LimitUse, ...]:
+    """Omit the uses whose key a deploy has added or removed. The worker then adds them in their new form."""
+    type_, queue = ctx.types.names[task.type], ctx.queues.names[task.queue]
+    if type_ not in ctx.manifests.rekeyed:
+        return uses
+    return tuple(
+        [use for use in uses if not ctx.manifests.is_outdated(use, task.session, type_, queue, task.created_ms)]
+    )
 
 
 def _repeat_last_grants(ctx: ApplyContext, session: Session) -> list[Grant]:

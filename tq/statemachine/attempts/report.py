@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq import limits
+from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import FOLLOW, LIMITED, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
 from tq.model.positions import (
@@ -34,7 +35,7 @@ from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
 from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
-from tq.statemachine.limits import charges, key_limits, queue_limits, step_requests, task_limits
+from tq.statemachine.limits import adoption, charges, key_limits, queue_limits, step_requests, task_limits
 from tq.statemachine.tasks import retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import queue_child_cancellations
@@ -385,21 +386,29 @@ def _wait_for_limits(ctx: ApplyContext, task: Task, body: list[Any], random_bits
     """Return a task that reported LIMITED to its queue, with the limits that it has adopted or that a step needs."""
     adopted, wait = body
     if adopted:
-        error = step_requests.adopt(ctx, task, adopted)
+        error = _adopt_limits(ctx, task, adopted)
     else:
         pause_record.clear(ctx, task)
         wait = wait or [[], None, True]
         error = suspend.validate(ctx, task, wait[WAIT_AWAITED])
     if error is not None:
         fail(ctx, task, history.FAILED, Outcome.LIMITED, error, random_bits, item_index, final_reason=Reason.FUTILE)
-    elif adopted:
-        release(ctx, task, Outcome.LIMITED)
-    else:
+    elif not adopted:
         step_requests.wait_in_queue(ctx, task, wait)
 
 
-def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
-    """End an attempt without counting it, and return the task to its queue.
+def _adopt_limits(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> stored_text.BrokerError | None:
+    """Release a task that has not started, with the limits that its worker adds. Return an error for invalid ones."""
+    try:
+        is_adopted = adoption.adopt(ctx, task, adopted)
+    except TqError:
+        return stored_text.BrokerError("InvalidRequest", stored_text.INVALID_LIMITS())
+    release(ctx, task, Outcome.LIMITED, delay_ms=0 if is_adopted else adoption.POSTPONE_MS)
+    return None
+
+
+def release(ctx: ApplyContext, task: Task, outcome: Outcome | None, *, delay_ms: int = 0) -> None:
+    """End an attempt without counting it, and return the task to its queue after ``delay_ms``.
 
     ``outcome`` is what the worker reported, or None if the worker's session was closed.
 
@@ -428,7 +437,11 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
             task_limits.on_interrupted(ctx, task)
         elif task.named is not None:
             charges.end_lease(ctx, task.id, is_refunded=True)
-        to_pending(ctx, task, Event.RELEASE, keeps_position=is_unstarted)
+            task_limits.on_refund(task.named)
+        if delay_ms:
+            to_scheduled(ctx, task, Event.SNOOZE, ctx.time_ms + delay_ms)
+        else:
+            to_pending(ctx, task, Event.RELEASE, keeps_position=is_unstarted)
 
 
 def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item_index: int) -> None:

@@ -30,6 +30,7 @@ from tq.statemachine.commands import (
 from tq.statemachine.durable import undo
 from tq.statemachine.hooks import declarations as hook_declarations
 from tq.statemachine.limits import limit_changes, task_limits
+from tq.statemachine.manifests import deploys
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, load, must_load, to_final, to_pending
@@ -160,6 +161,7 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     app_declared.on_session_end(ctx, id)
     limit_changes.on_session_end(ctx, id)
     hook_declarations.on_session_end(ctx, id)
+    deploys.on_session_end(ctx, session)
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:

@@ -120,6 +120,6 @@ def _count_affordable(ctx: ApplyContext, items: list[Task], rule: BatchRule) -> 
 def _units_max(limit: NamedLimit, now_ms: int) -> int:
     """Return the most that a batch may cost: one period of a rate, which caps a charge, or the rest of a quota."""
     value = limit.value
-    if value is None or value.kind is LimitKind.CONCURRENCY:
+    if value is None or limit.is_retired or value.kind is LimitKind.CONCURRENCY:
         return UNLIMITED
     return value.units - (limit.used(now_ms) if value.kind is LimitKind.QUOTA else 0)

@@ -42,6 +42,8 @@ class QueueRateReached:
 class NoWorker:
     """No session has the task's queue and type."""
 
+    declared_queue: str | None = None  # The queue that the task's code declares, if that is another one.
+
 
 @attrs.frozen
 class WorkersOutdated:

@@ -30,6 +30,7 @@ class Workers:
 
     _txn: ReadTxn
     _reports_draining: Callable[[bytes], bool] = lambda _session: False
+    _declared_queue: Callable[[str], str | None] = lambda _type: None
 
     def find_blocker(self, queue: str, type_: str, features: list[Feature]) -> WorkerBlocker | None:
         """Return why no worker will claim a task that requires ``features``, or None if one will."""
@@ -44,7 +45,10 @@ class Workers:
             draining.append(session.name)
         if draining:
             return WorkersDraining(sorted(draining)[:LISTED_WORKERS_MAX])
-        return WorkersOutdated(features) if has_session else NoWorker()
+        declared_queue = self._declared_queue(type_)
+        return (
+            WorkersOutdated(features) if has_session else NoWorker(None if declared_queue == queue else declared_queue)
+        )
 
     def _is_draining(self, session: bytes) -> bool:
         is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None

@@ -68,6 +68,7 @@ class Op(enum.IntEnum):
     BATCHES_DECLARE = 108
     HOOKS_DECLARE = 110
     HOOKS_REMOVE = 111
+    MANIFEST_DECLARE = 112
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -97,6 +98,7 @@ class Timer(enum.IntEnum):
     RETIRED_QUEUE = 16  # The name of a reclaimed queue is deleted, because no tombstone refers to it.
     REFERENCES = 18  # The next slice of the references of a purged or continued task is released.
     HOOK = 19  # A finished task's completion hook is submitted.
+    LIMIT_RESUMED = 29  # The next slice of the tasks that paused a resumed limit is woken.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
     KEYS_SET = 32  # A change to a queue's key limits or a named limit is applied to the next slice of keys.

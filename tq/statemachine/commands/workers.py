@@ -15,6 +15,7 @@ from tq.statemachine.log_formats import (
     DURABLE_FORMAT,
     FAILURE_FACTS_FORMAT,
     LIMITS_FORMAT,
+    MANIFESTS_FORMAT,
     VALUES_FORMAT,
     WORKFLOW_RULES_FORMAT,
 )
@@ -90,6 +91,20 @@ class BatchesDeclare(Command):
     SINCE = BATCHES_FORMAT
     session: f.Id
     declarations: f.BatchRules
+
+
+@attrs.frozen
+class ManifestDeclare(Command):
+    """Store a session's manifest (``manifests/deploys.py``), after its limits and hooks have been declared.
+
+    The response is None, SessionLost, Conflict, or the error of an invalid manifest.
+    """
+
+    OP = Op.MANIFEST_DECLARE
+    SINCE = MANIFESTS_FORMAT
+    session: f.Id
+    declarations: f.TaskDeclarations
+    limits: f.ManifestLimits
 
 
 @attrs.frozen

@@ -28,12 +28,12 @@ from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State, Su
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import Op, RunAgain, Submit
+from tq.statemachine.commands import Op, RunAgain
 from tq.statemachine.durable import step_copy, step_log, undo
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import original_content_hash
-from tq.statemachine.tasks.submit import submit
+from tq.statemachine.tasks.submit import submit_unchanged
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, must_load, read_spec, save, to_pending
 from tq.statemachine.workflows import inputs
@@ -137,7 +137,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
     """Submit the new task that reruns a finished one. Return it, or the error that rejects it."""
     with ctx.use_state_format():
-        item: Any = submit(ctx, Submit([encode(spec)]))[0]
+        item: Any = submit_unchanged(ctx, encode(spec))
     if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
         return must_load(ctx, item[SUBMIT_ITEM_ID])
     return (

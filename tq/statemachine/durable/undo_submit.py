@@ -12,7 +12,7 @@ from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.durable import step_log, undo
 from tq.statemachine.stored_text import store_error
-from tq.statemachine.tasks.submit import has_name_capacity, submit_undo
+from tq.statemachine.tasks.submit import has_name_capacity, submit_unchanged
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.workflows import group
 from tq.statemachine.workflows.dependency_edges import read_state
@@ -49,7 +49,7 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
         undo_spec = step_log.build_undo(raw, id, previous_undo, lambda other: read_state(ctx.txn, other)[0] is not None)
         # A submission returns a bare 0 only for a task that is ready immediately. A compensation always has
         # dependencies, so its response is always a full tuple.
-        outcome, _state, submitted_id, error = submit_undo(ctx, undo_spec)
+        outcome, _state, submitted_id, error = submit_unchanged(ctx, undo_spec)
         if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
             previous_undo = submitted_id
             # The compensation was deduplicated against an existing task, so store that task's ID in its place.

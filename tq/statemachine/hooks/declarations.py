@@ -4,7 +4,7 @@ As for schedules, the newest of the versions that open sessions declare applies.
 persists, because tasks also finish while all workers are down. It is deleted once an open session shows that the code
 no longer has the hook. Such a session serves the route's type and queue, and has either declared its other hooks or
 listed ``Feature.NO_HOOKS``. Any other session proves nothing: its worker is old, is not written in Python, or is about
-to declare its hooks.
+to declare its hooks. Neither does a session whose API key may not see the hook.
 
 KEYS has a row for each session that has declared hooks: CBOR ``[[type, [[queue, version's position], ...]], ...]``.
 """
@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from tq import limits
-from tq.errors import InvalidRequest, PayloadTooLarge, SessionLost, TqError, Unsupported
+from tq.errors import InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
 from tq.model import cbor
 from tq.model.enums import Feature
 from tq.model.hooks import HookDeclaration, check_states, check_template
@@ -24,6 +24,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import HooksDeclare, HooksRemove
 from tq.statemachine.hooks.hook_index import Version
+from tq.statemachine.log_formats import FORMER_HOOKS_FORMAT, HIDDEN_HOOKS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -35,7 +36,9 @@ def declare(ctx: ApplyContext, command: HooksDeclare) -> TqError | None:
         return SessionLost("cannot declare hooks: the worker session has ended. Open a new session")
     try:
         declarations = _validate(ctx, [HookDeclaration(*row) for row in command.declarations])
-    except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
+        if ctx.state_format >= HIDDEN_HOOKS_FORMAT:
+            ctx.hooks.check_visible(declarations, ctx.scope_of(session))
+    except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
         return error
     # The new versions are counted before the old ones are withdrawn, so that an unchanged version keeps its age.
     previous = _read_declared(ctx, session.id)
@@ -93,6 +96,8 @@ def _validate(ctx: ApplyContext, declarations: list[HookDeclaration]) -> list[Ho
 def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
     """Count one more session for a hook. Return ``[queue, version's position]`` for each of its routes."""
     type_, queues, states, template = declaration
+    if ctx.state_format >= FORMER_HOOKS_FORMAT:
+        ctx.hooks.note_name(ctx.txn, declaration)
     routes = ctx.hooks.by_type.setdefault(type_, {})
     position = keys.POSITION.pack(*ctx.next_position())
     positions = []
@@ -122,9 +127,25 @@ def _withdraw(ctx: ApplyContext, declared: list[Any]) -> None:
             for version in routes.get(queue, ()):
                 if version.position == position:
                     version.sessions -= 1
-                    routes[queue] = [item for item in routes[queue] if item.sessions] or [version]
+                    routes[queue] = _remaining_versions(ctx, type_, queue)
         ctx.hooks.save(ctx.txn, type_)
     _delete_obsolete(ctx, [type_ for type_, _positions in watched], ctx.sessions.values())
+
+
+def _remaining_versions(ctx: ApplyContext, type_: str, queue: str) -> list[Version]:
+    """Drop a route's undeclared versions. An older one applies again only if one of its workers may see the newest."""
+    versions = ctx.hooks.by_type[type_][queue]
+    declared = [version for version in versions if version.sessions]
+    if declared and not versions[-1].sessions and ctx.state_format >= HIDDEN_HOOKS_FORMAT:
+        route = [queue, declared[-1].position]
+        sessions = (session for session in ctx.sessions.values() if _may_see(ctx, session, type_, queue))
+        if not any(route in dict(_read_declared(ctx, session.id)).get(type_, ()) for session in sessions):
+            declared = []
+    return declared or versions[-1:]
+
+
+def _may_see(ctx: ApplyContext, session: Session, type_: str, queue: str) -> bool:
+    return ctx.state_format < HIDDEN_HOOKS_FORMAT or not ctx.hooks.is_hidden(type_, queue, ctx.scope_of(session))
 
 
 def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable[Session]) -> None:
@@ -142,7 +163,8 @@ def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable
         if Feature.NO_HOOKS in session.features or ctx.txn.get(Table.KEYS, keys.hooks_declared_by(session.id)):
             for type_ in undeclared.keys() & session.types:
                 for queue in undeclared[type_].intersection(session.queues):
-                    by_type[type_].pop(queue, None)
-                    changed.add(type_)
+                    if _may_see(ctx, session, type_, queue):
+                        by_type[type_].pop(queue, None)
+                        changed.add(type_)
     for type_ in sorted(changed):
         ctx.hooks.save(ctx.txn, type_)

@@ -26,6 +26,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -50,6 +51,14 @@ def schedule(ctx: ApplyContext, watched_id: bytes, template: bytes, wait_ms: int
     ctx.txn.put(Table.KEYS, keys.pending_hook(id), watched_id + template)
     ctx.txn.put(Table.KEYS, keys.input_consumer(watched_id, id), b"")
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.HOOK, ctx.time_ms + wait_ms, id), b"")
+
+
+def awaits_hook(ctx: ApplyContext, id: bytes) -> bool:
+    """Return whether a hook has yet to read this task. A task that was retried can have several."""
+    return any(
+        ctx.txn.get(Table.KEYS, keys.pending_hook(consumer)) or ctx.txn.get(Table.KEYS, keys.watched_by(consumer)) == id
+        for consumer in inputs.list_consumers(ctx.txn, id, inputs.SCANNED_MAX)
+    )
 
 
 def _new_id(ctx: ApplyContext, watched_id: bytes) -> bytes:

@@ -1,7 +1,9 @@
 """The stored definition of a named limit: the values that workers declare, and an operator's override.
 
 Among the values that open sessions declare, the one whose first declaration is the most recent applies, as for
-schedules (``schedules/app_declared.py``). When no session declares the limit any more, its last value stays in effect.
+schedules (``schedules/app_declared.py``). When no session declares the limit any more, its last value stays in effect,
+unless a deploy has removed the limit from the code. It is then *retired*: it keeps its usage for a rollback, but it
+blocks and charges only where an operator has set an override.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ class Definition:
         versions: The number of sessions that declare each value, in the order of their first declaration.
         former_rates: The latest replaced values of a rate with the times at which they ended, oldest first. A change
             reaches the keys in slices, and each key must first pay off its debt at the rates that applied until then.
+        is_removed: Whether the last manifest that declared the limit has been superseded.
+        kind_changed_ms: When the limit replaced a retired one of another kind, whose usage does not count.
     """
 
     name: str
@@ -43,6 +47,12 @@ class Definition:
     override: str | None = None
     versions: dict[str, int] = attrs.Factory(dict)
     former_rates: list[tuple[str, int]] = attrs.Factory(list)
+    is_removed: bool = False
+    kind_changed_ms: int = 0
+
+    @property
+    def is_retired(self) -> bool:
+        return self.is_removed and not self.versions and self.override is None
 
     @property
     def value(self) -> LimitValue | None:
@@ -56,7 +66,9 @@ class Definition:
 
     def save(self, txn: Txn) -> None:
         versions, former_rates = list(map(list, self.versions.items())), list(map(list, self.former_rates))
-        row = [self.name, self.kind, self.declared, self.override, versions, former_rates]
+        row: list[object] = [self.name, self.kind, self.declared, self.override, versions, former_rates]
+        if self.is_removed or self.kind_changed_ms:
+            row += [self.is_removed, self.kind_changed_ms]
         txn.put(Table.KEYS, keys.limit_definition(limit_id(self.name)), cbor.dumps(row))
 
 
@@ -64,9 +76,9 @@ def read_definitions(txn: ReadTxn) -> dict[bytes, Definition]:
     """Return all definitions by their ID."""
     definitions = {}
     for _key, raw in scan(txn, Table.KEYS, keys.limit_definition()):
-        name, kind, declared, override, versions, rates = cbor.loads(raw)
+        name, kind, declared, override, versions, rates, *later = cbor.loads(raw)
         former_rates = [(text, until_ms) for text, until_ms in rates]
-        definitions[limit_id(name)] = Definition(name, kind, declared, override, dict(versions), former_rates)
+        definitions[limit_id(name)] = Definition(name, kind, declared, override, dict(versions), former_rates, *later)
     return definitions
 
 

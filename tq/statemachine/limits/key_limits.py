@@ -280,6 +280,16 @@ def leave_subqueue(
         _set_status(ctx, next_id, _head_status(blocker))
 
 
+def add_to_lease(ctx: ApplyContext, task: Task, spec: Spec) -> None:
+    """Charge a running task for the keys that were added to its spec, so that its lease ends like any other."""
+    old, new = _task_limits(task), limit_ids_for(task.queue, spec)
+    set_limits(ctx, task.queue, spec)
+    for id in new.counted_ids:
+        if id not in old.counted_ids:
+            _consume(ctx, _load_limit(ctx, id), 1)
+    task.limits = old._replace(slots=new.slots, rate=new.rate)
+
+
 def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
     """Release a task's concurrency slot at the end of its lease."""
     if limit_ids.slots != NO_LIMIT:

@@ -12,7 +12,7 @@ from tq.model import cbor
 from tq.model.named_limits import check_limit_key, check_limit_name, parse_value
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
-from tq.statemachine.limits import charges, key_limits
+from tq.statemachine.limits import charges, key_limits, rejected_calls
 from tq.statemachine.limits.definitions import Definition, limit_id, without_key
 from tq.statemachine.limits.named_limit import NamedLimit
 from tq.store import keys
@@ -51,6 +51,15 @@ def on_session_end(ctx: ApplyContext, session: bytes) -> None:
             _count_version(ctx, ctx.named_limits.definitions[limit_id(name)], text, -1)
 
 
+def retire(ctx: ApplyContext, name: str) -> None:
+    """Stop enforcing a limit that a deploy has removed, as soon as no session declares it."""
+    definition = ctx.named_limits.definitions.get(limit_id(name))
+    if definition is not None:
+        definition.is_removed = True
+        definition.save(ctx.txn)
+        _apply_value(ctx, name)
+
+
 def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
     """Set, unset, pause or resume a limit or one of its keys."""
     try:
@@ -66,19 +75,35 @@ def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
         limit.pay_off(limit.value, ctx.time_ms)
         limit.override = None if text is None else [str(command.kind), text]
         limit.use_definition(ctx.named_limits.definitions.get(without_key(limit.id)))
-    elif text is not None or limit.id in ctx.named_limits.definitions:
-        definition = _get_or_create(ctx, command.name, str(command.kind))
-        old_value, definition.override = definition.value, text
-        definition.note_replaced(old_value, ctx.time_ms)
-        if text is None and not definition.versions:
-            del ctx.named_limits.definitions[limit.id]
-            ctx.txn.delete(Table.KEYS, keys.limit_definition(limit.id))
-        else:
-            definition.save(ctx.txn)
-        _apply_value(ctx, command.name)
+    elif text is not None:
+        _set_override(ctx, _get_or_create(ctx, command.name, str(command.kind)), text)
+    elif limit.id in ctx.named_limits.definitions:
+        _unset(ctx, ctx.named_limits.definitions[limit.id])
     limit.is_announced = False
     key_limits.reevaluate_heads(ctx, limit)
+    if command.change == "resume":
+        rejected_calls.wake(ctx, limit.id)
     return None
+
+
+def _set_override(ctx: ApplyContext, definition: Definition, text: str | None) -> None:
+    old_value, definition.override = definition.value, text
+    definition.note_replaced(old_value, ctx.time_ms)
+    definition.save(ctx.txn)
+    _apply_value(ctx, definition.name)
+
+
+def _unset(ctx: ApplyContext, definition: Definition) -> None:
+    """Remove a limit's override, or delete a limit that neither a session nor a stored manifest declares."""
+    name = definition.name
+    if not definition.versions and name not in ctx.manifests.limits:
+        del ctx.named_limits.definitions[limit_id(name)]
+        ctx.txn.delete(Table.KEYS, keys.limit_definition(limit_id(name)))
+        _apply_value(ctx, name)
+    elif not definition.versions and definition.override is None:
+        retire(ctx, name)  # The manifest may belong to an app that will never run again.
+    else:
+        _set_override(ctx, definition, None)
 
 
 def not_found(name: str) -> NotFound:
@@ -95,7 +120,7 @@ def _check_change(ctx: ApplyContext, command: LimitChange) -> str | None:
     check_limit_key("key", command.key)
     is_defined = limit_id(name) in ctx.named_limits.definitions
     if command.change == "set":
-        text = _check_value(ctx, name, str(command.kind), command.value)
+        text = _check_value(ctx, name, str(command.kind), command.value, may_replace=command.key is None)
         if command.key is not None and not is_defined:
             raise not_found(name)
         _check_capacity(ctx, [name])
@@ -109,10 +134,10 @@ def _check_change(ctx: ApplyContext, command: LimitChange) -> str | None:
     return None
 
 
-def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None) -> str:
+def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None, *, may_replace: bool = True) -> str:
     value = parse_value(kind, text)
     definition = ctx.named_limits.definitions.get(limit_id(name))
-    if definition is not None and definition.kind != kind:
+    if definition is not None and definition.kind != kind and not (may_replace and definition.is_retired):
         raise Conflict(
             f"limit {name!r} is a {definition.kind} limit and cannot become a {kind} limit. Use another name, or stop "
             "the workers that declare it and delete it with `tq limits unset`",
@@ -134,19 +159,25 @@ def _check_capacity(ctx: ApplyContext, names: list[str]) -> None:
 
 
 def _get_or_create(ctx: ApplyContext, name: str, kind: str) -> Definition:
-    return ctx.named_limits.definitions.setdefault(limit_id(name), Definition(name, kind))
+    """Return a limit's definition. A retired one of another kind is replaced."""
+    definitions, id = ctx.named_limits.definitions, limit_id(name)
+    if id in definitions and definitions[id].kind != kind:
+        definitions[id] = Definition(name, kind, kind_changed_ms=ctx.time_ms)
+    return definitions.setdefault(id, Definition(name, kind))
 
 
 def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: int) -> None:
     """Change the number of sessions that declare a value, and let the newest declared value apply."""
-    old_value, versions = definition.value, definition.versions
+    old_value, was_retired, versions = definition.value, definition.is_retired, definition.versions
+    if count > 0:
+        definition.is_removed = False
     versions[text] = versions.get(text, 0) + count
     if not versions[text]:
         del versions[text]
     definition.declared = next(reversed(versions), definition.declared)
     definition.note_replaced(old_value, ctx.time_ms)
     definition.save(ctx.txn)
-    if definition.value != old_value:
+    if (definition.value, definition.is_retired) != (old_value, was_retired):
         _apply_value(ctx, definition.name)
 
 

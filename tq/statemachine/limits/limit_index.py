@@ -70,7 +70,8 @@ class LimitIndex:
         definition = self.definitions.get(id)
         if definition is None:
             return read_named_limit(txn, id, self.definitions)
-        source = txn.get(Table.KEYS, keys.key_limit(id)), definition.kind, definition.value, *definition.former_rates
+        row, is_retired = txn.get(Table.KEYS, keys.key_limit(id)), definition.is_removed and definition.is_retired
+        source = row, is_retired, definition.kind, definition.value, *definition.former_rates
         peeked_source, limit = self._peeked.get(id, (None, None))
         if limit is None or peeked_source != source:
             if len(self._peeked) > len(self.definitions):  # Some belong to deleted limits.

@@ -53,6 +53,7 @@ class NamedLimit:
         last_turn: The group of the latest start (see ``gated_lanes.py``).
         keyed_running: The sum of ``running`` over all keys.
         is_announced: Whether the leader already knows that all lanes may start. It is not stored.
+        is_retired: Whether ``value`` only describes the remaining usage, and is not enforced. It is not stored.
     """
 
     id: bytes
@@ -60,6 +61,7 @@ class NamedLimit:
     stored_row: bytes = b""
     stored_rank: int | None = None
     is_announced: bool = False
+    is_retired: bool = attrs.field(default=False, init=False)
     key: str | None = None
     override: list[str] | None = None
     running: int = 0
@@ -84,12 +86,15 @@ class NamedLimit:
 
     def use_definition(self, definition: Definition | None) -> None:
         """Set ``value``. A deleted limit has no debt, and an override that it left for another kind is ignored."""
+        self.is_retired = False
+        if definition is None or self.charged_ms < definition.kind_changed_ms:
+            self.debt = 0
         if definition is None:
-            self.value, self.debt = None, 0
+            self.value = None
         elif self.override is not None and self.override[0] == definition.kind:
             self.value = load_value(*self.override)
         else:
-            self.value = definition.value
+            self.value, self.is_retired = definition.value, definition.is_removed and definition.is_retired
             for text, until_ms in definition.former_rates:
                 self.pay_off(load_value(_RATE, text), until_ms)
 
@@ -99,7 +104,7 @@ class NamedLimit:
     def opens_at_ms(self) -> int:
         """The time from which the limit is open. It is in the past for an open limit, where head starts begin."""
         value = self.value
-        if value is None:
+        if value is None or self.is_retired:
             at_ms = 0
         elif value.kind is _RATE:
             at_ms = self.charged_ms + _duration_ms(value, self.debt - _burst(value))
@@ -113,7 +118,7 @@ class NamedLimit:
     def head_start_ms(self) -> int:
         """How long a lane waits for each better lane after the limit has opened."""
         value = self.value
-        if value is None:
+        if value is None or self.is_retired:
             return 0
         if value.kind is _RATE:
             return min(HEAD_START_MS_MAX, _duration_ms(value, _burst(value)) // _RATE_HEAD_STARTS)
@@ -133,7 +138,7 @@ class NamedLimit:
         value = self.value
         if not self.is_open(now_ms):
             return 0
-        if value is None:
+        if value is None or self.is_retired:
             return UNLIMITED
         if value.kind is _CONCURRENCY:
             return value.units - self.running
@@ -162,7 +167,7 @@ class NamedLimit:
     def billable(self, cost: int) -> int:
         """Return the units that a start with this cost takes: none for slots, and at most those of one period."""
         value = self.value
-        return 0 if value is None or value.kind is _CONCURRENCY else min(cost, value.units)
+        return 0 if value is None or self.is_retired or value.kind is _CONCURRENCY else min(cost, value.units)
 
     def take(self, now_ms: int, units: int) -> None:
         """Charge units to a rate or quota."""

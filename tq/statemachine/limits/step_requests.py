@@ -14,16 +14,16 @@ from tq import limits
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import State
 from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
-from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import LimitsAcquire, LimitsSettle
 from tq.statemachine.durable import suspend, suspension_record
-from tq.statemachine.limits import charges, fair_lines, key_limits, task_limits
+from tq.statemachine.limits import charges, fair_lines, key_limits, rejected_calls, task_limits
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
-from tq.statemachine.tasks.task import NO_LIMIT, Event, Task
+from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT
+from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, save, to_pending
 from tq.store import keys
 from tq.store.txn import ReadTxn
@@ -58,18 +58,6 @@ def acquire(ctx: ApplyContext, command: LimitsAcquire) -> int | TqError:
 def settle(ctx: ApplyContext, command: LimitsSettle) -> list[Any]:
     """End charges, with their corrections and pauses."""
     return [ctx.time_ms, [_settle(ctx, Settlement(*item)) for item in command.items]]
-
-
-def adopt(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> stored_text.BrokerError | None:
-    """Add the limits that a worker's code declares to a task that has not started, or return why the task fails."""
-    uses = {use.name: use for use in task.named.own} if task.named else {}
-    try:
-        uses |= {use.name: use for use in check_uses("limits", adopted)}
-        check_counts("limits", list(uses.values()), _count_key_limits(task))
-    except InvalidRequest:
-        return stored_text.BrokerError("InvalidRequest", stored_text.INVALID_LIMITS())
-    task_limits.attach(task).own = tuple([uses[name] for name in sorted(uses)])
-    return None
 
 
 def wait_in_queue(ctx: ApplyContext, task: Task, wait: list[Any]) -> None:
@@ -111,11 +99,6 @@ def _load_running(ctx: ApplyContext, id: bytes, fence: int) -> Task | None:
     return task if task is not None and task.state is State.RUNNING and task.fence == fence else None
 
 
-def _count_key_limits(task: Task) -> int:
-    """Count a task's ``concurrency_key`` and ``rate_key``."""
-    return 0 if task.limits is None else (task.limits.slots != NO_LIMIT) + (task.limits.rate != NO_LIMIT)
-
-
 def _check_step_uses(ctx: ApplyContext, task: Task, value: list[list[Any]]) -> tuple[LimitUse, ...]:
     """Validate a step's limits, also together with those of its task. Raises InvalidRequest."""
     uses = check_uses("limits", value)
@@ -129,7 +112,9 @@ def _check_step_uses(ctx: ApplyContext, task: Task, value: list[list[Any]]) -> t
                 "a step cannot use a concurrency limit that its task holds, because it could wait for that slot forever."
                 " Remove the limit from the step or from the task",
             )
-    check_counts("limits", list((own | {use.name: use for use in uses}).values()), _count_key_limits(task))
+    if ctx.state_format < ACCUMULATED_LIMITS_FORMAT:
+        combined = own | {use.name: use for use in uses}
+        check_counts("limits", list(combined.values()), task_limits.count_key_limits(task))
     return uses
 
 
@@ -170,6 +155,9 @@ def _settle(ctx: ApplyContext, item: Settlement) -> int:
     if charge is None:
         return delay_ms
     is_refunded = item.is_unused or item.pause is not None
+    if is_refunded and item.number == TASK_CHARGE and task.named is not None and task.named.paid:
+        task_limits.on_refund(task.named, () if item.is_unused else [name for name, units in item.used if units])
+        save(ctx, task)
     refunds = {use.name: 0 for use in charge.uses} if is_refunded else {}
     charges.end(ctx, task.id, item.number, charge, None if item.is_unused else refunds | dict(item.used))
     if task.named is not None and task.named.pauses and not is_refunded and charge.charged_ms is not None:
@@ -192,5 +180,6 @@ def _pause(ctx: ApplyContext, task: Task, number: int, name: str, key: str | Non
     delay_ms = max(duration_ms, min(duration_ms << max(0, named.pauses - 1), limits.LIMIT_SNOOZE_MS_MAX))
     if number == TASK_CHARGE:
         named.snooze_ms = delay_ms
+    rejected_calls.add(ctx, task, limit.id, delay_ms)
     save(ctx, task)
     return delay_ms

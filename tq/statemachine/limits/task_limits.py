@@ -5,6 +5,8 @@ A task that waits holds nothing. Its grant charges all its limits together, in t
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from tq import limits
 from tq.errors import InvalidRequest
 from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitUse
@@ -18,6 +20,7 @@ from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gated_lanes import group_id, signature_of
 from tq.statemachine.limits.limit_index import Charge
+from tq.statemachine.log_formats import PAID_QUOTAS_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, Event, KeyLimitIds, NamedLimits, Task
 from tq.statemachine.workflows import inputs
@@ -52,16 +55,19 @@ def attach(task: Task) -> NamedLimits:
     return task.named
 
 
+def count_key_limits(task: Task) -> int:
+    """Count a task's ``concurrency_key`` and ``rate_key``."""
+    return 0 if task.limits is None else (task.limits.slots != NO_LIMIT) + (task.limits.rate != NO_LIMIT)
+
+
 def slot_uses(ctx: ApplyContext, named: NamedLimits) -> tuple[LimitUse, ...]:
     """Return the task's own concurrency limits, which are all that it needs when it resumes."""
+    return tuple(_of_kind(ctx, named.own, LimitKind.CONCURRENCY))
+
+
+def _of_kind(ctx: ApplyContext, uses: tuple[LimitUse, ...], kind: LimitKind) -> list[LimitUse]:
     definitions = ctx.named_limits.definitions
-    return tuple(
-        [
-            use
-            for use in named.own
-            if (definition := definitions.get(limit_id(use.name))) and definition.kind == LimitKind.CONCURRENCY
-        ]
-    )
+    return [use for use in uses if (definition := definitions.get(limit_id(use.name))) and definition.kind == kind]
 
 
 def group_of(task: Task, uses: tuple[LimitUse, ...]) -> bytes:
@@ -75,6 +81,8 @@ def choose_limits(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
     assert task.limits is not None
     requested = {use.name for use in named.request}
     own = slot_uses(ctx, named) if named.is_resumed else named.own
+    if named.paid:
+        own = tuple([use for use in own if use.name not in named.paid])
     named.charged = tuple([use for use in own if use.name not in requested])
     keyed_ids = tuple([limit_id(name, key) for name, key, _cost in named.needs if key is not None])
     task.limits = task.limits._replace(named=keyed_ids)
@@ -83,6 +91,8 @@ def choose_limits(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
 def enqueue(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
     """Queue a pending task, after ``choose_limits`` and after it has been given its position."""
     named.snooze_ms = None
+    if named.paused_limit:
+        forget_pause(ctx, task, named)
     # A task that needs no limit now still needs a worker that supports them.
     if named.own or named.request:
         queue, base = inputs.queue_and_lane(ctx.txn, task)
@@ -102,6 +112,8 @@ def dequeue(ctx: ApplyContext, task: Task, named: NamedLimits, *, is_granted: bo
         for number, uses in ((TASK_CHARGE, named.charged), (PREPAID_CHARGE, named.request)):
             if uses:
                 charges.save(ctx, task.id, number, Charge(charges.take(ctx, uses, lane.group), ctx.time_ms))
+        if ctx.state_format >= PAID_QUOTAS_FORMAT and not named.batch_size:
+            named.paid += [use.name for use in _of_kind(ctx, named.charged, LimitKind.QUOTA)]
         if lane.shared and task.queue in ctx.queue_settings.fair_ordinals:
             advance_lines(ctx.txn, task.queue, task.priority, [lane.group], task.ready_index)
     key_limits.dequeue(ctx, task, is_granted=is_granted)
@@ -122,10 +134,34 @@ def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event)
     if named.batch_size:
         carrier.on_lease_end(ctx, task.id, named.batch_fence)
     named.batch_size = named.batch_fence = 0
+    if named.paid:
+        named.paid = _keep_paid(ctx, task, named, event)
     if event is not Event.SNOOZE:
         named.snooze_ms = None
     if event not in (Event.RELEASE, Event.CRASH):
         named.is_resumed = event in (Event.WAIT, Event.FOLLOW)
+
+
+def _keep_paid(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event) -> list[str]:
+    """Return the paid quotas that the task's next start does not pay again."""
+    if event in (Event.COMPLETE, Event.CONTINUE):
+        return []
+    continues_attempt = event is not Event.FAIL and step_log.count_records(ctx.txn, task)
+    own = [use.name for use in named.own if use.name in named.paid]
+    return [name for name in own if continues_attempt or ctx.manifests.limits.get(name)]
+
+
+def on_refund(named: NamedLimits, used: Container[str] = ()) -> None:
+    """Note that the charge of the task's current start was refunded, except for the limits in ``used``."""
+    refunded = [use.name for use in named.charged if use.name not in used]
+    named.paid = [name for name in named.paid if name not in refunded]
+
+
+def forget_pause(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
+    """Stop listing a task at the limit that it has paused (``rejected_calls.py``)."""
+    if named.paused_limit:
+        ctx.txn.delete(Table.KEYS, keys.rejected_call(named.paused_limit, task.id))
+        named.paused_limit = b""
 
 
 def on_interrupted(ctx: ApplyContext, task: Task) -> None:
@@ -134,10 +170,11 @@ def on_interrupted(ctx: ApplyContext, task: Task) -> None:
         task.named.is_resumed = True
 
 
-def on_task_end(named: NamedLimits) -> None:
+def on_task_end(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
     """Reset a finished task's named limits, so that a manual retry is charged like a new task."""
     named.charged, named.is_resumed, named.pauses, named.snooze_ms = (), False, 0, None
-    named.batch_max = 0
+    named.batch_max, named.paid = 0, []
+    forget_pause(ctx, task, named)
 
 
 def drop_request(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:

@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from tq import limits
+from tq.auth.permissions import QueueScope
 from tq.errors import (
     Backpressure,
     InvalidRequest,
@@ -46,6 +47,7 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import cbor
+from tq.model.declared_options import pin_queue
 from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, SubmitOutcome
 from tq.model.task_spec import check_name, parse
 from tq.statemachine.apply_context import ApplyContext
@@ -427,6 +429,18 @@ def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedul
     return schedule
 
 
+def _keep_queue(ctx: ApplyContext, schedule: Schedule, task: bytes) -> bytes:
+    """Keep a run from following a published queue, unless an unrestricted client set the schedule.
+
+    A schedule in an app's code already has that code's queue.
+    """
+    filled = ctx.manifests.preview(task)
+    if filled is task or (queue := parse(task).queue) == parse(filled).queue:
+        return task
+    scopes = [QueueScope(tuple(key.queues)) for key in ctx.keyring.keys.values() if key.name == schedule.by]
+    return task if schedule.is_manual and all(scope.is_unrestricted for scope in scopes) else pin_queue(task, queue)
+
+
 def _submit_run(
     ctx: ApplyContext, schedule: Schedule, id: bytes, time_ms: int, earlier_runs: list[bytes]
 ) -> tuple[Schedule, str, TqError | None]:
@@ -440,9 +454,10 @@ def _submit_run(
     """
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
+    task = _keep_queue(ctx, schedule, schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs))
     # Older formats reject a task whose options are newer than the entry, and their logs must replay identically.
     with ctx.use_state_format() if ctx.state_format >= SCHEDULED_OPTIONS_FORMAT else nullcontext():
-        item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
+        item = submit(ctx, Submit([task]))[0]
     # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
     # that has the unique key.
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])

@@ -121,6 +121,11 @@ def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
     return txn.get(Table.KEYS, keys.original_content(id))
 
 
+def submitted_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
+    """Return the hash of a task's submitted content if declared options or continue-as-new have changed its spec."""
+    return txn.get(Table.KEYS, keys.submitted_content(id)) or original_content_hash(txn, id)
+
+
 def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> None:
     """Delete a finished task and all rows that belong to it, and leave a tombstone.
 
@@ -151,7 +156,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     key = spec.idempotency_key
     keyed_promises.remove(txn, task)
     if not (keyed_promises.is_keyed(spec) and (is_explicit or ctx.state_format >= KEYED_PROMISES_FORMAT)):
-        content = original_content_hash(txn, task.id) or content_hash(spec)
+        content = submitted_content_hash(txn, task.id) or content_hash(spec)
         tombstones.add_tasks(ctx, [(task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)])
     delete_state_rows(ctx, task)
     # A task that debouncing replaced is linked to its replacement, so unlink it.
@@ -169,6 +174,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         references.delete(ctx, task)
         mailbox.delete(ctx, task.id)
         txn.delete(Table.KEYS, keys.original_content(task.id))
+    txn.delete(Table.KEYS, keys.submitted_content(task.id))
     txn.delete(Table.TASKS, task.id)
     txn.delete(Table.SPECS, task.id)
     emit(ctx, EventKind.PURGED, task)
@@ -223,6 +229,11 @@ def _delete_in_bulk(ctx: ApplyContext, ids: list[bytes], headers: list[tuple[int
     txn = ctx.txn
     _, states, flag_sets, reasons, priorities, queues, types, _, fences, end_times = zip(*headers, strict=True)
     contents, idempotency_keys = zip(*hash_stored_specs(specs), strict=True)
+    if txn.first(Table.KEYS, keys.submitted_content(), keys.prefix_end(keys.submitted_content()) or b""):
+        row_keys = list(map(keys.submitted_content, ids))
+        submitted = txn.get_many(Table.KEYS, row_keys)
+        contents = tuple(map(submitted.get, row_keys, contents))
+        txn.delete_many(Table.KEYS, submitted)
     tombstones.add_tasks(ctx, zip(ids, contents, idempotency_keys, queues, states, reasons, end_times, strict=True))
     start = 0
     for (queue, type_), run in groupby(zip(queues, types, strict=True)):

@@ -9,6 +9,9 @@ a record of what the batch has accepted so far, which catches duplicates within 
 The checks run in this order: ID (tasks, then tombstones), idempotency key, unique key, queue length, and capacity for
 new names. A duplicate is therefore reported as a duplicate even when its queue is full.
 
+Published options (``manifests/``) are filled in before any check. Repeated submissions are compared as they were
+submitted, so a deploy between them causes no conflict.
+
 Tasks with dependencies are validated last, in dependency order. Each dependency is resolved first, for example to the
 original of a duplicate. The resolved edges are compared and stored separately, and the option is removed from the spec,
 so workers that do not support it can still run the task.
@@ -24,6 +27,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotDone, PayloadTooLarge, QueueFull, TqError, Unsupported, to_wire
+from tq.model.declared_options import EXPLICIT_HEADER, without_explicit
 from tq.model.enums import EventKind, Reason, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME, SUBMIT_ITEM_STATE
 from tq.model.task_options import OPAQUE_OPTIONS
@@ -46,6 +50,7 @@ from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits, task_limits
 from tq.statemachine.log_formats import (
+    MANIFESTS_FORMAT,
     SMALL_SLICES_FORMAT,
 )
 from tq.statemachine.queues.interning import name_limit_error
@@ -54,7 +59,7 @@ from tq.statemachine.tasks import debounce, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.batch_order import sort_topologically
 from tq.statemachine.tasks.id_resolution import IdResolver, RootCause, with_resolved_parents
-from tq.statemachine.tasks.retention import content_hash, original_content_hash
+from tq.statemachine.tasks.retention import content_hash, submitted_content_hash
 from tq.statemachine.tasks.task import (
     BAND_BY_PRIORITY,
     FRONT,
@@ -112,7 +117,10 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         # The quick parser accepts only the simplest specs. Parse fully, and check for options that affect the broker.
         parsed = [_parse_or_reject(ctx, raw) for raw in raws]
         if not raws or not all(
-            isinstance(spec, Spec) and _significant_options(spec) == _DEFAULT_OPTIONS for spec in parsed
+            isinstance(spec, Spec)
+            and _significant_options(spec) == _DEFAULT_OPTIONS
+            and not (spec.headers and _has_explicit_header(ctx, spec))
+            for spec in parsed
         ):
             return _submit_general(ctx, _AcceptedBatch(ctx.txn), command, parsed)
         plain = [spec.id for spec in parsed], [(spec.type, spec.queue, spec.priority) for spec in parsed]
@@ -129,6 +137,7 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         or (ctx.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
         or not has_name_capacity(ctx, kinds)
         or not _is_unaffected_by_settings(ctx, kinds)
+        or (ctx.manifests.published and not ctx.manifests.are_complete(kinds))
     ):
         return _submit_general(ctx, _AcceptedBatch(txn), command, [_parse_or_reject(ctx, raw) for raw in raws])
     _create_plain(ctx, ids, kinds, raws)
@@ -296,6 +305,8 @@ class _AcceptedBatch:
         self.position = 0  # The position of the current item.
         self.edge_count = 0  # The total number of dependencies of the accepted tasks.
         self.has_debounced = False
+        self.originals: dict[bytes, Spec] = {}  # What to compare instead of a task, by its encoding with all options.
+        self.submitted_hashes: dict[bytes, bytes] = {}  # The content hashes of those that were accepted, by ID.
         self.grouping: GroupSubmission | None = None  # Set if the batch also creates or extends groups.
 
 
@@ -308,9 +319,10 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
     """
     batch = _AcceptedBatch(ctx.txn)
     parsed = [_parse_or_reject(ctx, raw) for raw in command.specs]
+    raws = _fill_options(ctx, batch, command.specs, parsed)
     specs = {spec.id: spec for spec in parsed if isinstance(spec, Spec)}
     grouping = batch.grouping = GroupSubmission(ctx, command.groups, command.by, specs, batch.created, batch.resolver)
-    items = _validate_graph(ctx, batch, command.specs, parsed)
+    items = _validate_graph(ctx, batch, raws, parsed)
     if grouping.is_rejected or any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
         return [
             _reject_batch(items, batch.indirect_rejections),
@@ -320,14 +332,15 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
     members = grouping.create()
     for id, (spec, raw, _state) in batch.created.items():
         _create(ctx, spec, raw, members.get(id))
+    _save_submitted_hashes(ctx, batch)
     # Validation only predicted each task's state. Report the state that was actually stored.
     _refresh_states(ctx, batch, items)
     return [items, grouping.items]
 
 
-def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
-    """Submit one encoded compensation task, and return its response item."""
-    return _submit_general(ctx, _AcceptedBatch(ctx.txn), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
+def submit_unchanged(ctx: ApplyContext, raw: bytes) -> SubmitItem:
+    """Submit a compensation or rerun, whose options were decided earlier, and return its response item."""
+    return _submit_general(ctx, _AcceptedBatch(ctx.txn), Submit([raw]), [_parse_or_reject(ctx, raw)], fills=False)[0]
 
 
 def submit_hook(ctx: ApplyContext, spec: Spec) -> bool:
@@ -343,7 +356,7 @@ def submit_hook(ctx: ApplyContext, spec: Spec) -> bool:
 
 
 def _submit_general(
-    ctx: ApplyContext, batch: _AcceptedBatch, command: Submit, parsed: list[Spec | SubmitItem]
+    ctx: ApplyContext, batch: _AcceptedBatch, command: Submit, parsed: list[Spec | SubmitItem], *, fills: bool = True
 ) -> list[SubmitItem]:
     """Validate each task of a batch individually, create the accepted ones, and return one response item per task.
 
@@ -352,17 +365,55 @@ def _submit_general(
 
     A response item is ``[outcome, state, task ID, error]``, or 0 for a task that was created and is pending.
     """
+    raws = _fill_options(ctx, batch, command.specs, parsed) if fills else command.specs
     if any(isinstance(spec, Spec) and spec.depends_on for spec in parsed):
-        items = _validate_graph(ctx, batch, command.specs, parsed)
+        items = _validate_graph(ctx, batch, raws, parsed)
     else:
-        items = [_validate(ctx, batch, spec, raw) for spec, raw in zip(parsed, command.specs, strict=True)]
+        items = [_validate(ctx, batch, spec, raw) for spec, raw in zip(parsed, raws, strict=True)]
     if command.atomic and any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
         return _reject_batch(items, batch.indirect_rejections)
     for spec, raw, _state in batch.created.values():
         _create(ctx, spec, raw)
+    _save_submitted_hashes(ctx, batch)
     # Validation only predicted each task's state. Report the state that was actually stored.
     _refresh_states(ctx, batch, items)
     return items
+
+
+def _has_explicit_header(ctx: ApplyContext, spec: Spec) -> bool:
+    return ctx.state_format >= MANIFESTS_FORMAT and EXPLICIT_HEADER in dict(spec.headers)
+
+
+def _fill_options(
+    ctx: ApplyContext, batch: _AcceptedBatch, raws: list[bytes], parsed: list[Spec | SubmitItem]
+) -> list[bytes]:
+    """Give the tasks in ``parsed`` their published options, in place, and return their encodings."""
+    filled = list(raws)
+    for position, (spec, raw) in enumerate(zip(parsed, raws, strict=True)):
+        if spec.__class__ is not Spec:
+            continue
+        if spec.type in ctx.manifests.published:
+            try:
+                filled[position] = ctx.manifests.fill(spec, raw)
+            except InvalidRequest as error:
+                parsed[position] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
+        if filled[position] is not raw:
+            with ctx.use_state_format():
+                parsed[position] = _parse_or_reject(ctx, filled[position])
+        if filled[position] is not raw or (spec.headers and _has_explicit_header(ctx, spec)):
+            batch.originals.setdefault(filled[position], without_explicit(spec))
+    return filled
+
+
+def _as_submitted(batch: _AcceptedBatch, spec: Spec, raw: bytes) -> Spec:
+    """Return a task without the options that were filled in, but with its resolved dependencies."""
+    original = batch.originals.get(raw)
+    return spec if original is None else original._replace(depends_on=spec.depends_on, inputs=spec.inputs)
+
+
+def _save_submitted_hashes(ctx: ApplyContext, batch: _AcceptedBatch) -> None:
+    for id, content in batch.submitted_hashes.items():
+        ctx.txn.put(Table.KEYS, keys.submitted_content(id), content)
 
 
 def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitItem]:
@@ -486,13 +537,13 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     if state is not None:
         if idempotent_id is not None and idempotent_id != spec.id:
             return _conflict_item(state, spec.id, stored_text.ID_AND_KEY_DIFFER())
-        if _has_same_content(ctx.txn, batch, spec.id, spec, raw):
+        if _has_same_content(ctx.txn, batch, spec.id, _as_submitted(batch, spec, raw), raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
         return _conflict_item(state, spec.id, stored_text.ID_TAKEN())
     if idempotent_id is not None:
         state = _find_state(ctx.txn, batch, idempotent_id)
         assert state is not None, f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist"
-        if _has_same_content(ctx.txn, batch, idempotent_id, spec, raw=b""):
+        if _has_same_content(ctx.txn, batch, idempotent_id, _as_submitted(batch, spec, raw), raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
         return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
     if spec.unique is not None:
@@ -566,6 +617,8 @@ def _accept(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec, raw: bytes) ->
     else:
         state = State.SCHEDULED if _due_ms(ctx, spec) > ctx.time_ms else State.PENDING
     batch.created[spec.id] = (spec, raw, state)
+    if batch.originals and raw in batch.originals:
+        batch.submitted_hashes[spec.id] = content_hash(_as_submitted(batch, spec, raw))
     batch.has_debounced = batch.has_debounced or spec.debounce is not None
     batch.counts_by_queue[spec.queue] = batch.counts_by_queue.get(spec.queue, 0) + 1
     if spec.idempotency_key is not None:
@@ -632,15 +685,14 @@ def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec
     The existing task may be earlier in this batch, stored, or purged. Promises are compared by their content hashes,
     which cover only the type and the queue. ``raw`` is the encoded spec, which allows a quick comparison, or empty.
     """
+    original = batch.submitted_hashes.get(id) or submitted_content_hash(txn, id)
+    if original is not None:
+        return original == content_hash(spec)
     created = batch.created.get(id)
     # The task was accepted earlier in this batch. ``[1:]`` drops the ID, which is the first field of a spec.
     if created is not None:
         accepted, _raw, _state = created
         return accepted[1:] == spec[1:] or (spec.promise and content_hash(accepted) == content_hash(spec))
-    original = original_content_hash(txn, id)
-    # The task has continued as new, which changed its spec. Compare with its original submission.
-    if original is not None:
-        return original == content_hash(spec)
     header = txn.get(Table.TASKS, id)
     # Without this shortcut, a small request could make the broker read a thousand large payloads.
     is_larger = header is not None and t.unpack(id, header).spec_bytes > len(spec.payload) + _SPEC_MARGIN_BYTES

@@ -259,6 +259,8 @@ class NamedLimits:
         batch_size: The number of items in a running task's batch, or 0 if it runs alone.
         batch_fence: The fence of that batch's first item.
         batch_max: The size of the largest batch that the task may join after its batch was halved, or 0.
+        paid: The quotas that the current start has paid, or that the next one does not pay again.
+        paused_limit: The ID of the limit that lists the task as a rejected call, or empty.
     """
 
     own: tuple[LimitUse, ...] = ()
@@ -273,6 +275,8 @@ class NamedLimits:
     batch_size: int = 0
     batch_fence: int = 0
     batch_max: int = 0
+    paid: list[str] = attrs.Factory(list)
+    paused_limit: bytes = b""
 
     @property
     def needs(self) -> tuple[LimitUse, ...]:
@@ -281,9 +285,13 @@ class NamedLimits:
 
     def pack(self) -> bytes:
         charged = None if self.charged == self.own else self.charged
-        batch = [self.batch_size, self.batch_fence, self.batch_max] if self.batch_size or self.batch_max else []
+        later: list[object] = []
+        if self.paid or self.paused_limit:
+            later = [self.paid, self.paused_limit]
+        if later or self.batch_size or self.batch_max:
+            later = [self.batch_size, self.batch_fence, self.batch_max, *later]
         return cbor.dumps(
-            [self.own, charged, self.request, self.step, self.lane, self.wake_ms, self.is_resumed, self.pauses, self.snooze_ms, *batch]
+            [self.own, charged, self.request, self.step, self.lane, self.wake_ms, self.is_resumed, self.pauses, self.snooze_ms, *later]
         )  # fmt: skip
 
     @classmethod

@@ -34,6 +34,7 @@ from tq.statemachine.limits import fair_lines, fairness, key_limits, task_limits
 from tq.statemachine.log_formats import (
     FAIR_LIMITS_FORMAT,
     FINISHED_BYTES_FORMAT,
+    HOOK_INPUTS_FORMAT,
     WORKFLOW_RULES_FORMAT,
 )
 from tq.statemachine.tasks import debounce, retained_bytes
@@ -253,7 +254,7 @@ def to_final(
     if task.flags & t.LIMITED:
         key_limits.on_task_end(ctx, task)
         if task.named is not None:
-            task_limits.on_task_end(task.named)
+            task_limits.on_task_end(ctx, task, task.named)
     task.flags &= ~t.CANCELLING
     task.reason = reason
     task.ended_ms = ctx.time_ms
@@ -275,13 +276,15 @@ def to_final(
     ctx.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
     if task.flags & references.OWNER_FLAGS:
         references.close_promises(ctx, task)
+    template = trigger.find_template(ctx, task) if ctx.hooks.by_type else None
     if state is State.COMPLETED:
-        release_inputs(ctx, task)
+        if template is None or ctx.state_format < HOOK_INPUTS_FORMAT:  # Otherwise the hook releases them.
+            release_inputs(ctx, task)
     elif task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         undo.schedule(ctx, task, was_interrupted=was_interrupted)
     if task.flags & t.HAS_CHILDREN:
         notify_children(ctx, task, PARENT_ENDED)
-    if ctx.hooks.by_type and (template := trigger.find_template(ctx, task)):
+    if template is not None:
         # After a lost lease, the worker may only have lost contact.
         _trigger_hook(ctx, task, template, may_be_running=was_interrupted or event is Event.CRASH)
     if not has_verdict and (template := notices.find_template(ctx, task)) is not None:
@@ -327,6 +330,10 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -
     for id in inputs.remove_consumer(ctx.txn, task):
         # Logs in older formats always counted from now, and must replay to the same state.
         _start_retention(ctx, id, counts_from_end=is_purging and ctx.state_format >= WORKFLOW_RULES_FORMAT)
+    if ctx.state_format >= HOOK_INPUTS_FORMAT and (watched_id := ctx.txn.get(Table.KEYS, keys.watched_by(task.id))):
+        watched = load(ctx, watched_id)
+        if watched is not None and watched.state is State.COMPLETED and not trigger.awaits_hook(ctx, watched_id):
+            release_inputs(ctx, watched)
 
 
 def release_input(ctx: ApplyContext, id: bytes, consumer: bytes) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final, cast
 
 from tq import limits
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.model import step_record
 from tq.model.enums import FINAL_STATES, PART_HISTORY, PROMISE_HEADERS, Reason, State
 from tq.model.explain_facts import WireFacts
@@ -49,6 +50,7 @@ def explain(
     now_ms: int,
     workers: Workers | None,
     is_visible: VisibilityCheck = None,
+    scope: QueueScope = ALL_QUEUES,
 ) -> tuple[str, WireFacts]:
     """Return ``(sentence, facts)``. The facts are the task view with its history, plus details for its state.
 
@@ -56,6 +58,7 @@ def explain(
         now_ms: The current log time.
         workers: Consulted only for a pending task. With None, workers are not mentioned.
         is_visible: Tells which other tasks and groups may be named. None allows all.
+        scope: The queues and limits that may be named.
 
     Raises:
         NotFound: There is no such task or group.
@@ -76,11 +79,11 @@ def explain(
     elif state is State.SCHEDULED:
         sentence = _explain_scheduled(txn, task, now_ms, facts)
     elif state is State.PENDING:
-        sentence = explain_pending(txn, task, now_ms, workers, facts)
+        sentence = explain_pending(txn, task, now_ms, workers, facts, scope)
     elif state is State.RUNNING:
         sentence = _explain_running(task, now_ms)
         if (wait := find_limit_wait(txn, task, now_ms)) is not None:
-            sentence += f"; {describe_limit_wait(wait, now_ms, facts)}"
+            sentence += f"; {describe_limit_wait(wait, now_ms, facts, scope)}"
     else:
         sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
+from tq.auth.permissions import QueueScope
 from tq.model.enums import Feature
 from tq.model.explain_facts import LimitFacts, WireFacts
 from tq.model.named_limits import LimitKind
@@ -24,15 +25,17 @@ _FEATURE_DESCRIPTIONS: Final = {
 }
 
 
-def explain_pending(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None, facts: WireFacts) -> str:
+def explain_pending(
+    txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None, facts: WireFacts, scope: QueueScope
+) -> str:
     """Return a sentence about the task's most important blocker, and add the details of all blockers to ``facts``."""
     blockers = find_blockers(txn, task, now_ms, workers)
     if workers is not None:
         facts["has_worker"] = not any(isinstance(blocker, kinds.WorkerBlocker) for blocker in blockers)
     # The most important blocker comes last, so that its facts replace those of the others.
-    clauses = [_describe(blocker, now_ms, facts) for blocker in reversed(blockers)]
+    clauses = [_describe(blocker, now_ms, facts, scope) for blocker in reversed(blockers)]
     is_only_queued = isinstance(blockers[0], (kinds.Queued, kinds.BehindSameKey))
-    return f"pending: {clauses[-1]}{_describe_open_limits(task) if is_only_queued else ''}"
+    return f"pending: {clauses[-1]}{_describe_open_limits(task, scope) if is_only_queued else ''}"
 
 
 def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
@@ -40,7 +43,9 @@ def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
     return f"queue {queue!r} was paused by {pause.by} {since} ago" + (f": {pause.reason}" if pause.reason else "")
 
 
-def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts) -> str:
+def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts, scope: QueueScope) -> str:
+    if wait.name not in scope:  # A worker can add limits that the submitter could not use.
+        return "waiting for a limit that this API key may not see"
     limit: LimitFacts[bytes] = {"name": "named", "limit": wait.name, "key": wait.key, "step": wait.step}
     limit["value"], limit["is_paused"] = None if wait.value is None else str(wait.value), wait.is_paused
     facts["limit"] = limit
@@ -61,25 +66,25 @@ def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts) ->
     return "".join(clauses)
 
 
-def _describe_open_limits(task: Task) -> str:
+def _describe_open_limits(task: Task, scope: QueueScope) -> str:
     """Return a clause about the named limits that a task needs. They are open, but earlier tasks can close them."""
     named = task.named
-    if named is None or not named.needs:
+    if named is None or not (visible := [repr(use.name) for use in named.needs if use.name in scope]):
         return ""
-    names = " and ".join([repr(use.name) for use in named.needs])
-    needed = f"limit {names}, which is" if len(named.needs) == 1 else f"limits {names}, which are"
+    names = " and ".join(visible)
+    needed = f"limit {names}, which is" if len(visible) == 1 else f"limits {names}, which are"
     return f"; {f'resuming at step {named.step!r}' if named.step else 'it'} needs a free worker and {needed} open now"
 
 
-def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
+def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts, scope: QueueScope) -> str:
     if isinstance(blocker, kinds.QueueBlocker):
         return _describe_queue(blocker, now_ms, facts)
     if isinstance(blocker, kinds.WorkerBlocker):
-        return _describe_workers(blocker, facts)
+        return _describe_workers(blocker, facts, scope)
     if isinstance(blocker, kinds.KeyBlocker):
         return _describe_key(blocker, now_ms, facts)
     if isinstance(blocker, kinds.LimitWait):
-        return describe_limit_wait(blocker, now_ms, facts)
+        return describe_limit_wait(blocker, now_ms, facts, scope)
     if isinstance(blocker, kinds.BatchFilling):
         return _describe_batch(blocker, now_ms, facts)
     return _describe_position(blocker, facts)
@@ -109,11 +114,15 @@ def _describe_queue(blocker: kinds.QueueBlocker, now_ms: int, facts: WireFacts) 
     assert_never(blocker)
 
 
-def _describe_workers(blocker: kinds.WorkerBlocker, facts: WireFacts) -> str:
+def _describe_workers(blocker: kinds.WorkerBlocker, facts: WireFacts, scope: QueueScope) -> str:
     queue, type_ = facts["queue"], facts["type"]
     match blocker:
-        case kinds.NoWorker():
-            return f"no connected worker runs type {type_!r} from queue {queue!r}"
+        case kinds.NoWorker(declared_queue):
+            clause = f"no connected worker runs type {type_!r} from queue {queue!r}"
+            if declared_queue is None or declared_queue not in scope:
+                return clause
+            facts["declared_queue"] = declared_queue
+            return f"{clause}; its code declares queue {declared_queue!r}"
         case kinds.WorkersOutdated(features):
             missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in features])
             return f"no connected worker for type {type_!r} supports {missing}; upgrade tq on a worker"

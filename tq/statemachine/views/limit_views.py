@@ -106,6 +106,8 @@ def _view(txn: ReadTxn, index: LimitIndex, gates: Gates, name: str) -> LimitView
     id, now_ms = limit_id(name), gates.now_ms
     limit, definition = gates.limit(id), index.definitions.get(id)
     source = None if definition is None else "code" if definition.override is None else "override"
+    if limit.is_retired:
+        source = "retired"
     since_ms = _oldest_pending_ms(txn, gates, id, list(index.lanes.by_limit.get(id, {}).values()))
     return {
         "name": name,

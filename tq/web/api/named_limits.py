@@ -70,7 +70,7 @@ async def set_limit(
 async def unset_limit(context: RequestContext, name: LimitName, key: QueryKey = None) -> ChangedLimit:
     """Remove the override of a limit or of one ``key``.
 
-    Without a key, this also deletes the limit if no running worker declares it.
+    Without a key, this also deletes the limit if no deployed app declares it.
     """
     return ChangedLimit(await context.client.unset_limit(name, key=key))
 

@@ -7,7 +7,7 @@ only while the attempt holds its lease, so the attempt waits for its settlements
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextvars import ContextVar
 from itertools import count
 from typing import Any, Final
@@ -17,7 +17,8 @@ import attrs
 from tq import limits
 from tq.errors import StaleFence, TqError
 from tq.model.enums import SNOOZE
-from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, GrantedLimits
+from tq.model.manifest import LimitDeclaration
+from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, GrantedLimits, LimitUse
 from tq.protocol.outcomes import AttemptOutcome, replace_surrogates
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Snooze, deciding
@@ -81,6 +82,9 @@ class AttemptCharges:
     def __init__(self, context: Context, task_uses: Uses = (), prepaid: Uses = ()) -> None:
         self.task_charge = Charge(TASK_CHARGE, task_uses, task_uses)
         self.grant_field: list[Any] | None = None  # Kept for passing it on to a child process.
+        self.declared: dict[str, LimitUse] = {}  # The task's limits by name, as this version of its code lists them.
+        self.missing_keys: Collection[str] = ()  # The key options that the worker must compute before the task starts.
+        self.holds_slot = False  # Whether the tasks that this one awaits may need one of its concurrency slots.
         self._prepaid = prepaid
         self._pause: Pause | None = None
         self._task_settlement: Handoff[LimitResponse] | None = None
@@ -91,10 +95,10 @@ class AttemptCharges:
 
     @classmethod
     def from_grant(cls, context: Context, field: list[Any]) -> AttemptCharges:
-        """Create the charges of an attempt from the ``limits`` field of its grant."""
-        granted = GrantedLimits.from_wire(field)
-        charges = cls(context, granted.own, granted.prepaid)
-        charges.grant_field = field
+        """Create the charges of an attempt from the ``limits`` field of its grant, followed by its missing keys."""
+        own, prepaid, *missing_keys = field
+        charges = cls(context, *GrantedLimits.from_wire((own, prepaid)))
+        charges.grant_field, charges.missing_keys = field, missing_keys
         return charges
 
     def in_scope(self) -> Iterator[Charge]:
@@ -148,9 +152,11 @@ class AttemptCharges:
         """Return a charge for a step. It takes effect when the broker grants ``acquire``."""
         return Charge(next(self._numbers), uses, uses, STEP_CHARGE.get())
 
-    def acquire(self, charge: Charge, step: str, wait_ms: int, *, is_idle: bool) -> Handoff[LimitResponse]:
+    def acquire(
+        self, charge: Charge, step: str, wait_ms: int, *, is_idle: bool, declared: tuple[LimitDeclaration, ...] = ()
+    ) -> Handoff[LimitResponse]:
         shown_step = replace_surrogates(step[: limits.NAME_CHARS_MAX])
-        return self._send(Acquire(charge.number, charge.uses, wait_ms, is_idle, shown_step))
+        return self._send(Acquire(charge.number, charge.uses, wait_ms, is_idle, shown_step, declared))
 
     def refund(self, charge: Charge) -> None:
         """End a charge whose step never started, or withdraw the request for it."""

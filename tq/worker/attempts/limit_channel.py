@@ -13,6 +13,7 @@ import attrs
 
 from tq import limits
 from tq.errors import StaleFence
+from tq.model.manifest import LimitDeclaration
 from tq.model.named_limits import AcquireOutcome, Settlement, uses_to_wire
 from tq.protocol import messages as m
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settle, Settled
@@ -49,6 +50,7 @@ class LimitChannel:
         self.settlements: RetransmitQueue[PendingRequest[Settle]] = RetransmitQueue(
             lambda _item: ITEM_BYTES, SETTLEMENTS_MAX
         )
+        self.declare: Callable[[tuple[LimitDeclaration, ...]], None] = lambda _declared: None
         self._new: deque[tuple[Context, LimitRequest, LimitCallback]] = deque()
 
     def add(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
@@ -61,6 +63,7 @@ class LimitChannel:
         while self._new:
             context, request, done = self._new.popleft()
             if isinstance(request, Acquire):
+                self.declare(request.declared)
                 self.acquisitions.add(PendingRequest(context, request, done))
             else:
                 self.settlements.add(PendingRequest(context, request, done))
@@ -70,14 +73,16 @@ class LimitChannel:
             if len(queue):
                 self.is_in_use = True
 
-    def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+    def take_messages(
+        self, next_rid: Callable[[], int], session: bytes, now_ms: int, *, may_acquire: bool = True
+    ) -> list[m.Message]:
         """Return the requests to send now. Settlements go first, because they may free the slots that steps need."""
         messages: list[m.Message] = [
             m.SettleLimits(rid, session, [_to_wire(pending) for pending in batch])
             for rid, batch in self.settlements.take_batches(next_rid, now_ms)
         ]
-        for rid, (pending,) in self.acquisitions.take_batches(next_rid, now_ms):
-            context, (number, uses, wait_ms, is_idle, step) = pending.context, pending.request
+        for rid, (pending,) in self.acquisitions.take_batches(next_rid, now_ms) if may_acquire else ():
+            context, (number, uses, wait_ms, is_idle, step, _declared) = pending.context, pending.request
             messages.append(
                 m.AcquireLimits(
                     rid, session, context.id_bytes, context.fence, number, uses_to_wire(uses), wait_ms, is_idle, step

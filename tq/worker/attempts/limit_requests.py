@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tq.errors import TqError
+from tq.model.manifest import LimitDeclaration
 from tq.model.named_limits import LimitUse
 
 Uses = tuple[LimitUse, ...]
@@ -24,6 +25,7 @@ class Acquire(NamedTuple):
     wait_ms: int
     is_idle: bool
     step: str
+    declared: tuple[LimitDeclaration, ...] = ()  # The limits' values, in case the worker has not declared them.
 
 
 class Pause(NamedTuple):

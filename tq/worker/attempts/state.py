@@ -5,7 +5,7 @@ The public ``Context`` extends ``AttemptState`` instead of holding one, so that 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tq import limits
@@ -146,6 +146,8 @@ class Charges(Protocol):
     """What the executors need of an attempt's charges for named limits. ``charges.charges_of`` returns the rest."""
 
     grant_field: list[Any] | None
+    holds_slot: bool
+    missing_keys: Collection[str]
 
     def finish(self, outcome: AttemptOutcome) -> AttemptOutcome: ...
     async def afinish(self, outcome: AttemptOutcome) -> AttemptOutcome: ...
@@ -156,7 +158,8 @@ class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
     __slots__ = (
-        "_cancel_event", "_side_state", "cancelled", "channel", "charges", "codec", "compensated_steps",
+        "_cancel_event", "_concurrency_key",
+        "_side_state", "cancelled", "channel", "charges", "codec", "compensated_steps",
         "continue_request", "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log",
         "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
     )  # fmt: skip
@@ -185,6 +188,8 @@ class AttemptState(OldContextNames):
         # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
         self.timeout_ms: int | None = None
         self.value_outbox: ValueOutbox | None = None  # Created by the first stored value that needs sending.
+        # The task's concurrency key and its limit. Like the timeout, it is not set in a child process.
+        self._concurrency_key: tuple[str, int] | None = None
         self._cancel_event: Event | None = None  # Created by the first `wait_cancelled`.
         self._side_state: SideState | None = None  # Rarely needed state, which is created on first use.
 

@@ -43,6 +43,8 @@ from tq.errors import TqError
 from tq.limits import SESSION_TASKS_MAX
 from tq.model.divergence import Divergence
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.manifest import Manifest
+from tq.model.named_limits import GrantedLimits
 from tq.model.task_spec import Spec, parse_each
 from tq.model.views import AttemptError
 from tq.protocol.grants import GrantRow
@@ -54,6 +56,7 @@ from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
+from tq.worker.attempts.missing_options import MissingOptions
 from tq.worker.attempts.open_steps import find_open_steps
 from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
@@ -133,6 +136,7 @@ class AttemptTracker:
         self.last_lines = LastLinesSender()  # Sends the last log lines of attempts that time out or crash.
         self.on_failure: FailureCallback | None = None
         self.observer: AttemptObserver | None = None
+        self.missing_options = MissingOptions(Manifest(), log_event)
         self.values: ValueChannel | None = None  # Stores an attempt's values before its outcome is reported.
         # The stopped attempts that had open steps at the last check, by fence.
         self._with_open_steps: dict[int, RunningAttempt] = {}
@@ -393,7 +397,10 @@ class AttemptTracker:
             grant.checkpoint, self._channel, spec.content_type, inputs,
             spec.order_key, spec.retry.attempts_max, handler.give_up_on, grant.step_log,
         )  # fmt: skip
-        if grant.limits is not None:
+        context._concurrency_key = spec.concurrency_key
+        if spec.type in self.missing_options.by_type and (keys := self.missing_options.check(spec)):
+            context.charges = AttemptCharges.from_grant(context, [*(grant.limits or GrantedLimits().to_wire()), *keys])
+        elif grant.limits is not None:
             context.charges = AttemptCharges.from_grant(context, grant.limits)
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 

@@ -5,7 +5,8 @@ for. A task that has only been waiting for ``Channel.suspend_after_ms`` is alway
 are in durable waits, it is suspended earlier when:
 
 - it is only sleeping, and will be for longer than that;
-- waiting would use a noticeable part of the attempt's timeout, which restarts when the task resumes; or
+- waiting would use a noticeable part of the attempt's timeout, which restarts when the task resumes;
+- it holds a concurrency slot that the tasks that it awaits may need; or
 - other tasks are queued for its slot, and it has waited for longer than a replay would take.
 
 A step that is waiting for named limits counts as a sleep of unknown length.
@@ -38,6 +39,7 @@ TIMEOUT_SHARE_MAX: Final = 0.02  # The part of an attempt's timeout that waits m
 REPLAY_MS_MIN: Final = 2  # With REPLAY_MS_PER_RECORD, a generous estimate of what a suspension costs.
 REPLAY_MS_PER_RECORD: Final = 1
 LIMIT_PATIENCE_MS: Final = 1_000  # A step keeps its slot if its limits may open this soon.
+SHARED_SLOT_MS: Final = 50  # How much longer than a replay a task waits in a slot that its children may need.
 IMMINENT_MS: Final = 200  # A wait that ends this soon keeps its slot, even if tasks are queued.
 
 
@@ -188,6 +190,7 @@ class WaitTracker:
         if channel.suspend_after_ms and channel.has_backlog():
             # Other tasks need the slot, so the task is suspended once it has waited as long as a replay takes.
             due_in_ms.append(self._replay_ms() - idle_ms)
+        due_in_ms.append(self._shared_slot_left_ms())
         # Ignore times that have passed. Something prevented the suspension then, and checking at once would spin.
         return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])
 
@@ -268,6 +271,7 @@ class WaitTracker:
 
         - Waiting would use too much of the attempt's timeout, which restarts when the task resumes.
         - The task is only sleeping, and the rest of the sleep is longer than the usual idle period.
+        - The awaited tasks may be blocked by this task's own concurrency slot.
         - Other tasks are queued for the slot, the wait is not about to end, and it takes longer than a replay would.
         """
         now_ms = self._step_log.log_ms
@@ -279,8 +283,17 @@ class WaitTracker:
         timeout_left_ms = self._timeout_left_ms()
         if timeout_left_ms <= 0 or (is_sleeping and left_ms > min(channel.suspend_after_ms, timeout_left_ms)):
             return True
+        if left_ms > IMMINENT_MS and self._shared_slot_left_ms() <= 0:
+            return True
         has_outwaited_replay = (left_ms if is_sleeping else self.idle_ms) >= self._replay_ms()
         return left_ms > IMMINENT_MS and has_outwaited_replay and channel.has_backlog()
+
+    def _shared_slot_left_ms(self) -> int:
+        """Return how much longer the task may keep a concurrency slot that the tasks that it awaits may need."""
+        charges = self._step_log.context.charges
+        if charges is None or not charges.holds_slot or not any(wait.ids for wait in list(self._active)):
+            return limits.DURATION_MS_MAX
+        return SHARED_SLOT_MS + self._replay_ms() - self.idle_ms
 
     def _replay_ms(self) -> int:
         """Estimate how long resuming the task would take, from the number of records to replay."""

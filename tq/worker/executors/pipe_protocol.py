@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
+from tq.model.manifest import LimitDeclaration
 from tq.model.named_limits import uses_from_wire, uses_to_wire
 from tq.worker.attempts.limit_requests import Acquire, LimitRequest, Pause, Settle
 
@@ -95,14 +96,24 @@ class Unpacker:
 def pack_limit_request(request: LimitRequest) -> list[Any]:
     """Return the arguments of a child's request about named limits."""
     if isinstance(request, Acquire):
-        return [True, request.charge_number, uses_to_wire(request.uses), request.wait_ms, request.is_idle, request.step]
+        return [
+            True,
+            request.charge_number,
+            uses_to_wire(request.uses),
+            request.wait_ms,
+            request.is_idle,
+            request.step,
+            list(map(list, request.declared)),
+        ]
     return [False, request.charge_number, request.used, request.is_unused, request.pause and list(request.pause)]
 
 
 def unpack_limit_request(fields: list[Any]) -> LimitRequest:
     is_acquire, charge_number, *others = fields
     if is_acquire:
-        uses, wait_ms, is_idle, step = others
-        return Acquire(charge_number, uses_from_wire(uses), wait_ms, is_idle, step)
+        uses, wait_ms, is_idle, step, declared = others
+        return Acquire(
+            charge_number, uses_from_wire(uses), wait_ms, is_idle, step, tuple(map(LimitDeclaration._make, declared))
+        )
     used, is_unused, pause = others
     return Settle(charge_number, used, is_unused, pause and Pause(*pause))

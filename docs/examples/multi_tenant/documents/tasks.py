@@ -6,13 +6,13 @@ from documents import callbacks, database, ocr
 from documents.node_tasks import count_words
 from tq import App, Finished, current, step
 
-app = App()
+app = App(publish_options=True)
 WEEK = 7 * 24 * 3600
 APPROVAL_ABOVE_WORDS = 10
 
 ocr_slots = app.limit("documents.ocr", concurrency=2)
 callback_slots = app.limit("documents.callbacks", concurrency=2)
-daily = app.limit("documents.daily", quota="1000/d")
+daily = app.limit("documents.daily", quota="1000/d", once=True)
 stage = app.value("stage", str)
 approval = app.promise("approval", bool, queue="documents", expires_in=WEEK)
 

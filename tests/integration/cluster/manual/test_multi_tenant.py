@@ -113,7 +113,8 @@ def test_every_record_and_callback_is_right_despite_kills(sandbox, cluster, outs
     monkeypatch.setenv("DOCUMENTS_DB", str(sandbox.folder / "documents.db"))
     database = runpy.run_path(str(EXAMPLE / "documents" / "database.py"))
     logins = {tenant: database["add_tenant"](tenant, f"{outside.url}/{tenant}") for tenant in TENANTS}
-    keys = {role: admin.create_key(role, role, queues=["documents*"]).key for role in ("scheduler", "worker")}
+    scopes = {"scheduler": ["documents*"], "worker": ["documents*", "default"]}
+    keys = {role: admin.create_key(role, role, queues=queues).key for role, queues in scopes.items()}
 
     gateway, (port,) = WebServer(sandbox, brokers), find_free_ports(1)
     uvicorn = [sys.executable, "-m", "uvicorn", "documents.web:api", "--host", "127.0.0.1", "--port", str(port)]

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.certificates import Signer
 from tests.unit.cli.fake import FakeClient, run
+from tq import App
 from tq.errors import BrokerUnavailable, Unauthenticated
 from tq.testing import memory_broker
 
@@ -203,3 +204,15 @@ def test_misleading_schedule_is_reported() -> None:
     assert "old ('*/90 * * * *'): " in result.stdout
     assert '"@every 90m"' in result.stdout
     assert "good" not in result.stdout
+
+
+def test_task_outside_its_declared_queue_is_reported() -> None:
+    app = App()
+    app.task(name="bill", queue="billing")(lambda: None)
+    with memory_broker() as broker:
+        broker.run(app)
+        broker.client.submit("bill")
+        broker.advance(600)
+        result = run(broker.client, "doctor")
+    assert "publish_options" in result.stdout
+    assert "billing" in result.stdout

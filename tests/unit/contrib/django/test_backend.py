@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
 from tests.unit.contrib.django_site import TASKS
-from tq import InvalidRequest, Retry
+from tq import App, InvalidRequest, Retry
 from tq.contrib.django import TqBackend, options
 from tq.contrib.django.framework import base, exceptions, framework, signals
 from tq.testing import MemoryBroker, memory_broker
@@ -51,6 +51,11 @@ def nothing_for_json() -> Any:
 @task()
 @options(unique=lambda order: f"receipt:{order}")
 def send_receipt(order: int) -> None: ...
+
+
+@task(takes_context=True)
+@options(limits=[App().limit("exports", quota="1/365d").per(lambda tenant: tenant)])
+def export(context: Any, tenant: str) -> None: ...
 
 
 ALIASES = ("default", "on_commit")
@@ -140,6 +145,14 @@ def test_task_is_not_retried_by_default(worker: MemoryBroker) -> None:
     assert "/tq/" not in retried.errors[0].traceback.replace("/tests/unit/", "")
     assert received_signals == [("FAILED", [TypeError]), ("FAILED", [ConnectionError])]
     assert worker.client.get(retried.id).tags == ("money",)
+
+
+def test_limit_applies_even_if_the_submitter_omits_it(worker: MemoryBroker) -> None:
+    ids = [export.enqueue(tenant).id for tenant in ("acme", "globex")]
+    payload = b'{"args": ["acme"], "kwargs": {}}'
+    ids.append(worker.client.submit(export.module_path, payload, content_type="application/json").id)
+    worker.advance(10)
+    assert [worker.client.get(id).state for id in ids] == ["completed", "completed", "pending"]
 
 
 def test_unserializable_result_fails_the_task(worker: MemoryBroker) -> None:

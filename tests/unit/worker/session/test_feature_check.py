@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig
 from tq.errors import Unsupported
+from tq.model.manifest import LimitDeclaration, Manifest
 from tq.protocol import messages as m
 from tq.protocol.cluster_pin import NO_CLUSTER
 from tq.worker.session.feature_check import RECHECK_MS, RECHECKS
@@ -13,7 +14,7 @@ DECLARED = [["api", "rate", "1/s"]]
 
 @pytest.fixture
 def rig():
-    return CoreRig(declared_limits=DECLARED)
+    return CoreRig(manifest=Manifest(limits=[LimitDeclaration(*row) for row in DECLARED]))
 
 
 def connect(rig, features=(), cluster_id=b"C" * 16, leader="127.0.0.1:1"):

@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig
 from tq.errors import BrokerUnavailable, InvalidRequest, PermissionDenied, Unsupported, to_wire
+from tq.model.manifest import Manifest
 from tq.protocol import messages as m
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
@@ -16,7 +17,7 @@ CRONS: list[tuple[str, dict[str, Any]]] = [("nightly", {"expression": "@daily"})
 
 @pytest.fixture
 def rig() -> CoreRig:
-    return CoreRig(crons=CRONS)
+    return CoreRig(manifest=Manifest(schedules=CRONS))
 
 
 def declared(out: list[m.Message]) -> list[m.DeclareCrons]:

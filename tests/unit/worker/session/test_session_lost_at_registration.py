@@ -2,13 +2,14 @@
 
 from tests.unit.worker.rig import CoreRig
 from tq.errors import SessionLost
+from tq.model.manifest import LimitDeclaration, Manifest
 from tq.protocol import messages as m
 
 DECLARED = [["api", "rate", "1/s"]]
 
 
 def test_worker_registers_again_if_its_session_is_lost_during_the_registration():
-    rig = CoreRig(declared_limits=DECLARED, features=["limits"])
+    rig = CoreRig(manifest=Manifest(limits=[LimitDeclaration(*row) for row in DECLARED]), features=["limits"])
     rig.connect()
     request = rig.expect_message(m.RegisterWorker)
     sent = rig.reject(request.rid, SessionLost("the session has ended")) + rig.advance(1_000)

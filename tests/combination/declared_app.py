@@ -1,0 +1,34 @@
+"""An app that declares every option, with two task types for each entry point. A real worker imports it."""
+
+from tq import App, Retry
+
+ENTRY_POINTS = ("app", "client", "cli", "http", "grpc", "schedule", "outbox")
+KEYS = ("unique", "order_key", "fair_key", "concurrency_key", "rate_key")
+FORMS = ("fixed", "computed")
+
+
+def declared_options(app, name, form):
+    """Return a value for each option. Every key is the type's name, which is also the argument of its one call."""
+    is_fixed = form == "fixed"
+    return {
+        "queue": "billing", "priority": 7, "retry": Retry(max_attempts=2), "timeout": 200, "deadline": 900,
+        "expires_in": 800, "result_ttl": 700, "undo_after": 600, "delay": 0.01, "headers": {"team": "billing"},
+        "concurrency": 3, "rate": "9/s", "limits": [app.limit("api", rate="1000/s")],
+        "tags": [name] if is_fixed else lambda tenant: [tenant],
+        **dict.fromkeys(KEYS, name if is_fixed else lambda tenant: tenant),
+    }  # fmt: skip
+
+
+def bill(tenant: str) -> None: ...
+
+
+def __getattr__(mode):
+    if mode not in ("published", "unpublished"):
+        raise AttributeError(mode)
+    app = App(publish_options=True) if mode == "published" else App()
+    for entry in ENTRY_POINTS:
+        for form in FORMS:
+            name = f"{mode}.{entry}.{form}"
+            executor = "process" if (mode, entry) == ("published", "http") else None
+            app.task(name=name, executor=executor, **declared_options(app, name, form))(bill)
+    return app

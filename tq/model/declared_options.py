@@ -1,0 +1,123 @@
+"""Compares a submission with the options that its task type declares, and fills in those that it omits.
+
+The queue ``default`` and the default priority count as omitted, because an encoded task always has both. A submitter
+that means them, or that wants no value for an option, lists the option in the header ``tq-explicit``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from tq import limits
+from tq.errors import InvalidRequest
+from tq.model.task_spec import FIELD_OF, Spec, encode_with, options_of, parse
+
+EXPLICIT_HEADER: Final = "tq-explicit"
+PUBLISHED: Final[dict[str, tuple[str, ...]]] = {
+    "queue": ("queue",),
+    "priority": ("priority",),
+    "retry": ("retry",),
+    "timeout": ("timeout_ms",),
+    "deadline": ("deadline_ms",),
+    "expires_in": ("expires_in_ms",),
+    "result_ttl": ("result_ttl_ms",),
+    "undo_after": ("undo_after_ms",),
+    "unique": ("unique", "unique_ms", "debounce"),
+    "order_key": ("order_key",),
+    "fair_key": ("fair_key",),
+    "concurrency_key": ("concurrency_key",),
+    "rate_key": ("rate_key",),
+}
+"""The options that the broker can fill in, each with its fields of ``Spec``."""
+WORKER_KEYS: Final = ("concurrency_key", "rate_key")
+"""The computed keys that a worker can add. The others are needed before a claim."""
+KEY_MARK: Final = " "
+"""In a LIMITED outcome, this prefix turns one of ``WORKER_KEYS`` into a name that no limit can have."""
+
+_UNSET: Final = Spec(bytes(limits.ID_BYTES), "", b"")
+DEFAULT_QUEUE: Final = _UNSET.queue
+_FIELDS: Final = PUBLISHED | {"delay": ("delay_ms", "not_before_ms"), "tags": ("tags",), "headers": ("headers",)}
+_NUMBERS: Final = {Spec._fields[index]: option for option, index in FIELD_OF.items()}
+
+
+class DeclaredOptions:
+    """The options of one task type. Raises a ``TqError`` unless ``template`` is a valid encoded task."""
+
+    def __init__(self, template: bytes, computed: Collection[str]) -> None:
+        self.spec = parse(template)
+        self.computed = computed
+        self.changed = [option for option in _FIELDS if _has(self.spec, option)]
+        """The options whose declared value is not the default."""
+        self._numbers = options_of(template)
+        self._fixed = [name for name in PUBLISHED if name not in computed and _has(self.spec, name, self._numbers)]
+
+    def find_missing(self, spec: Spec) -> list[str]:
+        """Return the declared options that an accepted task neither has nor lists as explicit."""
+        if "headers" in self.changed:  # tq and middleware add headers of their own.
+            declared = dict(self.spec.headers)
+            compared = spec._replace(headers=tuple([(name, value) for name, value in spec.headers if name in declared]))
+        else:
+            compared = spec
+        return [
+            option for option in self.changed if not _has(compared, option) and option not in explicit_options(spec)
+        ]
+
+    def is_complete(self, queue: str, priority: int) -> bool:
+        """Return whether there is nothing to fill in for a task that sets only a queue and a priority."""
+        spec = _UNSET._replace(queue=queue, priority=priority)
+        return all(_has(spec, option) for option in self._fixed)
+
+    def fill(self, spec: Spec, raw: bytes, *, may_redirect: bool) -> bytes:
+        """Return an encoded task with its omitted options filled in, or ``raw`` itself. Raises ``InvalidRequest``."""
+        explicit, numbers = explicit_options(spec), options_of(raw)
+        if unknown := sorted(explicit - PUBLISHED.keys()):
+            raise InvalidRequest.of(f"headers.{EXPLICIT_HEADER}", unknown[0], f"can list only {', '.join(PUBLISHED)}")
+        if not may_redirect:
+            explicit.add("queue")
+        omitted = [option for option in self._fixed if option not in explicit and not _has(spec, option, numbers)]
+        changes: dict[str, Any] = {name: getattr(self.spec, name) for option in omitted for name in PUBLISHED[option]}
+        for option in WORKER_KEYS:  # A submitted key without a concurrency or rate gets the declared one.
+            key, value = getattr(spec, option) or (None, None)
+            if key and not value and option not in explicit and (pair := self.with_value(option, key)) != (key, value):
+                changes[option] = pair
+        if not changes:
+            return raw
+        # An option that has its default value stays in the task, because it overrides the queue's default.
+        return encode_with(spec._replace(**changes), numbers | self._numbers.intersection(map(_NUMBERS.get, changes)))
+
+    def with_value(self, option: str, key: str) -> tuple[str, int | str]:
+        """Pair a value for one of ``WORKER_KEYS`` with the declared concurrency or rate."""
+        _placeholder, value = getattr(self.spec, option) or ("", "" if option == "rate_key" else 0)
+        return key, value
+
+
+def explicit_options(spec: Spec) -> set[str]:
+    """Return the names that a task lists in ``tq-explicit``."""
+    return split_names(dict(spec.headers).get(EXPLICIT_HEADER, ""))
+
+
+def split_names(header: str) -> set[str]:
+    return {name.strip() for name in header.split(",")} - {""}
+
+
+def without_explicit(spec: Spec) -> Spec:
+    """Remove ``tq-explicit``, which does not count when submissions are compared."""
+    return spec._replace(headers=tuple([(name, value) for name, value in spec.headers if name != EXPLICIT_HEADER]))
+
+
+def pin_queue(raw: bytes, queue: str) -> bytes:
+    """Return a valid encoded task with a queue that no manifest can change."""
+    spec = parse(raw)
+    headers = dict(spec.headers)
+    if queue == DEFAULT_QUEUE:
+        headers[EXPLICIT_HEADER] = ",".join(sorted({"queue", *explicit_options(spec)}))
+    return encode_with(spec._replace(queue=queue, headers=tuple(sorted(headers.items()))), options_of(raw))
+
+
+def _has(spec: Spec, option: str, numbers: Collection[int] = ()) -> bool:
+    """Return whether a task sets an option. ``numbers`` are those in its encoding, even with a default value."""
+    for name in _FIELDS[option]:
+        if getattr(spec, name) != getattr(_UNSET, name) or _NUMBERS.get(name) in numbers:
+            return True
+    return False

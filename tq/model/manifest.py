@@ -1,0 +1,86 @@
+"""The *manifest*, which is everything that one version of an app declares to the cluster.
+
+A worker sends its limits, hooks and schedules in the forms that older brokers also accept. Brokers with the feature
+``manifests`` additionally store the tasks (``tq/statemachine/manifests/``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from tq.model.hooks import HookDeclaration
+
+FEATURE: Final = "manifests"
+
+
+class TaskDeclaration(NamedTuple):
+    """A task type or hook as its decorator declares it.
+
+    Attributes:
+        options: An encoded task with the declared options. The broker receives only those that the app publishes.
+        computed: The options that depend on a call's arguments. ``options`` has placeholders for them.
+        shared: The names of the limits without a key.
+        keyed: The names of the limits with a key.
+        watched: For a hook, the task type that it watches.
+    """
+
+    type: str
+    queue: str
+    options: bytes | None = None
+    computed: Sequence[str] = ()
+    shared: Sequence[str] = ()
+    keyed: Sequence[str] = ()
+    watched: str | None = None
+
+    def has_key(self, limit: str) -> bool | None:
+        """Return whether the task uses a limit with a key, or None if it does not list the limit."""
+        return limit in self.keyed if limit in (*self.shared, *self.keyed) else None
+
+    def to_wire(self) -> list[Any]:
+        return [list(field) if isinstance(field, tuple) else field for field in self]
+
+
+class LimitDeclaration(NamedTuple):
+    """A named limit with the value that the code gives it."""
+
+    name: str
+    kind: str
+    value: str
+    once: bool = False
+
+    def to_wire(self) -> list[str]:
+        """Return the fields that all brokers with named limits accept."""
+        return [self.name, self.kind, self.value]
+
+
+@attrs.frozen
+class Manifest:
+    """The declarations of an app. A worker that runs bare handlers has an empty manifest."""
+
+    tasks: Sequence[TaskDeclaration] = ()
+    limits: Sequence[LimitDeclaration] = ()
+    hooks: Sequence[HookDeclaration] = ()
+    schedules: Sequence[tuple[str, dict[str, Any]]] = ()
+    publishes_options: bool = False
+
+    @property
+    def is_required(self) -> bool:
+        """Whether the app would behave incorrectly in a cluster that does not store its manifest."""
+        return self.publishes_options or any(limit.once for limit in self.limits)
+
+    def to_wire(self, types: Collection[str]) -> list[Any]:
+        """Return ``[tasks, limits, is required]`` for a worker that runs ``types``. Import order has no effect."""
+        tasks = sorted(task for task in self.tasks if task.type in types)
+        if not self.publishes_options:
+            tasks = [task._replace(options=None, computed=()) for task in tasks]
+        limits = sorted([limit.name, limit.once] for limit in self.limits)
+        return [[task.to_wire() for task in tasks], limits, self.is_required]
+
+
+def manifest_of(app: object, *, has_schedules: bool = True) -> Manifest:
+    """Return the manifest of what a worker has loaded, which need not be an ``App``."""
+    build = getattr(app, "_build_manifest", None)
+    return Manifest() if build is None else build(has_schedules=has_schedules)

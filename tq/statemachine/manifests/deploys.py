@@ -1,0 +1,145 @@
+"""The MANIFEST_DECLARE command, and what happens to an app's versions as their workers come and go.
+
+A version outlives its workers, because tasks are also submitted while all workers are down. A dormant version loses a
+task type when a connected one *supersedes* it (``Version.supersedes``), which is how both a deploy and a rollback end.
+It loses its limits together with its first type, so that a deleted task type does not keep them in force.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from hashlib import blake2b
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
+from tq.model import cbor
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.commands import ManifestDeclare
+from tq.statemachine.limits import limit_changes
+from tq.statemachine.manifests.version import Version
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
+    """Store the manifest of a worker session. Repeating it changes nothing."""
+    index, session = ctx.manifests, ctx.sessions.get(command.session)
+    if session is None:
+        return SessionLost("cannot declare the manifest: the worker session has ended. Open a new session")
+    content = cbor.dumps([list(ctx.scope_of(session).patterns), command.declarations, command.limits])
+    digest = blake2b(content, digest_size=limits.ID_BYTES).digest()
+    if session.id in index.by_session:
+        is_repeat = index.by_session[session.id].digest == digest
+        return None if is_repeat else Conflict("the worker session already has another manifest. Open a new session")
+    version = index.versions.get(digest)
+    if version is None or not version.is_connected:
+        try:
+            version = _introduce(ctx, digest, content)
+        except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
+            return error
+    has_new_queue = any(queue not in version.queues for queue in session.queues)
+    version.queues.update(session.queues)
+    index.by_session[session.id] = version
+    ctx.txn.put(Table.KEYS, keys.manifest_of_session(session.id), digest)
+    if has_new_queue:
+        _supersede(ctx)
+    return None
+
+
+def on_session_end(ctx: ApplyContext, session: Session) -> None:
+    """Withdraw an ended session from its version."""
+    version = ctx.manifests.by_session.pop(session.id, None)
+    if version is None:
+        return
+    ctx.txn.delete(Table.KEYS, keys.manifest_of_session(session.id))
+    version.queues -= Counter(session.queues)
+    if not version.is_connected:
+        version.position = keys.POSITION.pack(*ctx.next_position())
+        version.save_state(ctx.txn)
+        _supersede(ctx)
+
+
+def _introduce(ctx: ApplyContext, digest: bytes, content: bytes) -> Version:
+    """Store a version as the newest, with all its task types. After an error, nothing has changed."""
+    if len(content) > limits.MANIFEST_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the app's manifest has {len(content):,} bytes, but the limit is {limits.MANIFEST_BYTES_MAX:,}. Split the "
+            "app, and run a worker for each part",
+            detail={"field": "manifest", "value": len(content), "bound": limits.MANIFEST_BYTES_MAX},
+        )
+    version, versions = Version(digest, content), ctx.manifests.versions
+    if hidden := version.scope.find_hidden(list(version.limits)):
+        raise PermissionDenied(f"cannot declare limit {hidden[0]!r}: the worker's API key does not allow that name")
+    if digest in versions:
+        version.rekeyed_ms = versions[digest].rekeyed_ms
+    else:
+        _make_capacity(ctx, version)
+        ctx.txn.put(Table.KEYS, keys.manifest(digest), content)
+    version.position = keys.POSITION.pack(*ctx.next_position())
+    version.save_state(ctx.txn)
+    versions[digest] = version
+    return version
+
+
+def _make_capacity(ctx: ApplyContext, new: Version) -> None:
+    """Delete the versions that have been dormant longest until a new one fits. Raises ``InvalidRequest``."""
+    versions = list(ctx.manifests.versions.values())
+    size = new.size + sum([version.size for version in versions])
+    candidates = (
+        old
+        for old in reversed(versions)
+        if not old.is_connected and all(new.may_replace(old, task.queue) for task in old.tasks.values())
+    )
+    evicted: list[Version] = []
+    while len(versions) - len(evicted) >= limits.MANIFESTS_MAX or size > limits.MANIFESTS_BYTES_MAX:
+        if (oldest := next(candidates, None)) is None:
+            raise InvalidRequest(
+                f"cannot store the app's manifest: a cluster holds at most {limits.MANIFESTS_MAX:,} manifests with "
+                f"{limits.MANIFESTS_BYTES_MAX:,} bytes in total. Stop the workers of unused apps and versions",
+                detail={"field": "manifest"},
+            )
+        evicted.append(oldest)
+        size -= oldest.size
+    for version in evicted:
+        _delete(ctx, version)
+
+
+def _supersede(ctx: ApplyContext) -> None:
+    """Take from the dormant versions what connected ones supersede, and retire the limits that none still declares."""
+    index = ctx.manifests
+    index.refresh()
+    declared_limits = index.limits
+    changed: dict[Version, None] = {}
+    for type_, versions in index.by_type.items():
+        connected = [version for version in versions if version.is_connected]
+        for old in versions[len(connected) :]:
+            if successors := [version for version in connected if version.supersedes(old, type_)]:
+                rekeyed = [new for new in successors if _note_rekeyed(ctx, old, new, type_)]
+                changed |= dict.fromkeys([old, *rekeyed])
+                del old.tasks[type_]
+    for version in changed:
+        if not version.is_connected:
+            version.limits = {}
+        version.save_state(ctx.txn)
+    for version in [version for version in index.versions.values() if not (version.tasks or version.is_connected)]:
+        _delete(ctx, version)
+    index.refresh()
+    for name in sorted(declared_limits.keys() - index.limits.keys()):
+        limit_changes.retire(ctx, name)
+
+
+def _note_rekeyed(ctx: ApplyContext, old: Version, new: Version, type_: str) -> bool:
+    """Record until when tasks were created with the other form of each limit. Return whether there is such a limit."""
+    old_task, task, is_rekeyed = old.tasks[type_], new.tasks[type_], False
+    for name in (*task.shared, *task.keyed):
+        has_changed = old_task.has_key(name) not in (None, task.has_key(name))
+        time_ms = ctx.time_ms if has_changed else old.rekeyed_ms.get((type_, name), 0)
+        if time_ms > new.rekeyed_ms.get((type_, name), 0):
+            new.rekeyed_ms[type_, name], is_rekeyed = time_ms, True
+    return is_rekeyed
+
+
+def _delete(ctx: ApplyContext, version: Version) -> None:
+    del ctx.manifests.versions[version.digest]
+    ctx.txn.delete_many(Table.KEYS, [keys.manifest(version.digest), keys.manifest_state(version.digest)])

@@ -1,0 +1,122 @@
+"""The stored manifests, cached in memory, and the rules for which of them applies to a task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from tq.errors import TqError
+from tq.model.declared_options import DEFAULT_QUEUE, DeclaredOptions
+from tq.model.named_limits import LimitUse
+from tq.model.task_spec import Kind, Spec, parse
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.manifests.version import Version
+from tq.statemachine.table_scan import scan
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+class ManifestIndex:
+    """The versions of all apps.
+
+    Attributes:
+        versions: The versions by digest, in order of precedence: connected before dormant, and then the newest first.
+        by_type: The versions that have each task type, in the same order.
+        limits: The ``once`` flag of each limit that a version declares.
+        published: The task types for which a version publishes options.
+        rekeyed: The task types for which a deploy has added or removed the key of a limit.
+    """
+
+    def __init__(self, txn: ReadTxn, sessions: Mapping[bytes, Session]) -> None:
+        self.versions: dict[bytes, Version] = {}
+        self.by_session: dict[bytes, Version] = {}
+        for key, content in scan(txn, Table.KEYS, keys.manifest()):
+            version = Version(key[keys.MANIFEST_DIGEST], content)
+            version.load_state(txn.get(Table.KEYS, keys.manifest_state(version.digest)) or b"")
+            self.versions[version.digest] = version
+        for key, digest in scan(txn, Table.KEYS, keys.manifest_of_session()):
+            session = sessions[key[keys.MANIFEST_SESSION]]
+            self.by_session[session.id] = self.versions[digest]
+            self.versions[digest].queues.update(session.queues)
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Rebuild the order and the derived attributes after a version has changed."""
+        ordered = sorted(self.versions.values(), key=lambda one: (one.is_connected, one.position), reverse=True)
+        self.versions = {version.digest: version for version in ordered}
+        self.limits = {name: once for version in reversed(ordered) for name, once in version.limits.items()}
+        self.published = {type_ for version in ordered for type_ in version.options if type_ in version.tasks}
+        self.rekeyed = {type_ for version in ordered for type_, _limit in version.rekeyed_ms}
+        self.by_type: dict[str, list[Version]] = {}
+        for version in ordered:
+            for type_, task in version.tasks.items():
+                others = self.by_type.setdefault(type_, [])
+                if others and others[0].tasks[type_].keyed != task.keyed:
+                    self.rekeyed.add(type_)
+                others.append(version)
+
+    def find(self, type_: str, queue: str) -> Version | None:
+        """Return the version that applies to a task.
+
+        For a queue that the submitter chose, versions that serve it come first, and then those that declare it.
+        """
+        allowed = [version for version in self.by_type.get(type_, ()) if queue in version.scope]
+        if len(allowed) > 1 and queue != DEFAULT_QUEUE:
+            serving = [version for version in allowed if queue in version.queues]
+            allowed = serving or [version for version in allowed if version.tasks[type_].queue == queue] or allowed
+        return allowed[0] if allowed else None
+
+    def declared_queue(self, type_: str) -> str | None:
+        """Return the queue that the newest code declares for a task type."""
+        return self.by_type[type_][0].tasks[type_].queue if type_ in self.by_type else None
+
+    def fill(self, spec: Spec, raw: bytes) -> bytes:
+        """Return an encoded task with the published options that it omits, or ``raw`` itself. Raises ``TqError``."""
+        version = self.find(spec.type, spec.queue) if spec.type in self.published and not spec.promise else None
+        if version is None or spec.type not in version.options:
+            return raw
+        options = version.options[spec.type]
+        return options.fill(spec, raw, may_redirect=options.spec.queue in version.scope)
+
+    def preview(self, raw: bytes) -> bytes:
+        """Return an encoded task as it would be accepted now. One that would be rejected is returned unchanged."""
+        if not self.published:
+            return raw
+        try:
+            filled = self.fill(parse(raw), raw)
+            if filled is not raw:
+                parse(filled)
+        except TqError:
+            return raw
+        return filled
+
+    def are_complete(self, kinds: Iterable[Kind]) -> bool:
+        """Return whether tasks that set only their type, queue and priority omit no published option."""
+        for type_, queue, priority in dict.fromkeys(kinds):
+            version = self.find(type_, queue) if type_ in self.published else None
+            if version and type_ in version.options and not version.options[type_].is_complete(queue, priority):
+                return False
+        return True
+
+    def publishes_queues(self, session: bytes) -> bool:
+        """Return whether a session's manifest chooses the queue of tasks that omit it."""
+        version = self.by_session.get(session)
+        return version is not None and bool(version.options) and DEFAULT_QUEUE in version.scope
+
+    def options_of_session(self, session: bytes, type_: str) -> DeclaredOptions | None:
+        return self.by_session[session].options.get(type_) if session in self.by_session else None
+
+    def is_outdated(self, use: LimitUse, session: bytes, type_: str, queue: str, created_ms: int) -> bool:
+        """Return whether a session should replace a task's use, because a deploy has added or removed its key.
+
+        Only the newest code replaces uses, so two versions never undo each other's changes. A task that was created
+        after the deploy has the other form on purpose.
+        """
+        has_key, own, newest = use.key is not None, self.by_session.get(session), self.find(type_, queue)
+        forms = {version: version.tasks[type_].has_key(use.name) for version in self.by_type.get(type_, ())}
+        if own is None or newest is None or {forms.get(own), forms[newest]} != {not has_key}:
+            return False
+        return any(
+            queue in version.queues if form == has_key else created_ms <= version.rekeyed_ms.get((type_, use.name), 0)
+            for version, form in forms.items()
+        )

@@ -1,0 +1,120 @@
+"""Builds the registration with which a worker declares its app, and decides when to repeat it.
+
+A worker registers again in an open session in two cases: the cluster has begun to store manifests, or a step uses a
+limit that the app had not declared when the worker started.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from tq import limits
+from tq.errors import TqError
+from tq.model.batches import rules_to_wire
+from tq.model.enums import Feature
+from tq.model.manifest import FEATURE as MANIFESTS_FEATURE
+from tq.model.manifest import LimitDeclaration
+from tq.protocol import messages as m
+from tq.worker.handlers import Handlers
+from tq.worker.settings import WorkerSettings
+
+LIMITS_FEATURE: Final = "limits"  # Features that a broker lists in its HELLO reply.
+HOOKS_FEATURE: Final = "hooks"
+BATCHES_FEATURE: Final = "batches"
+MANIFEST_REJECTED_EVENT: Final = "broker rejected the manifest, so deploys will not update queued tasks"
+LIMITS_REJECTED_EVENT: Final = "broker rejected the limits of a step, so their declared values do not apply"
+
+
+class Declarations:
+    """What a worker declares in its registration.
+
+    Attributes:
+        is_due: Whether the open session must register again. Steps wait with their requests for limits until then.
+    """
+
+    def __init__(
+        self, settings: WorkerSettings, handlers: Handlers, log_event: Callable[[str, dict[str, Any]], None]
+    ) -> None:
+        self.is_due = False
+        self._settings = settings
+        self._manifest = settings.manifest
+        self._handlers = handlers
+        self._log_event = log_event
+        self._batches = rules_to_wire([(handler.type, handler.batch) for handler in handlers if handler.batch])
+        self._has_manifest = bool(self._manifest.tasks) or self._manifest.is_required
+        self._omits_manifest = False  # Whether a registration with the optional manifest was rejected.
+        self._is_manifest_wanted = False  # Whether a heartbeat reply has asked for it in this session.
+        self._limits = list(self._manifest.limits)
+        self._limit_names = {limit.name for limit in self._limits}  # Including the new and the rejected ones.
+        self._new_limits: list[LimitDeclaration] = []
+        self._sent_limits: list[LimitDeclaration] = []  # The new limits in the latest registration.
+        self._has_sent_manifest = False
+
+    @property
+    def needed_features(self) -> dict[str, str]:
+        """The broker features that the app uses, each with what its users call it."""
+        manifest = self._manifest
+        used = {LIMITS_FEATURE: manifest.limits, HOOKS_FEATURE: manifest.hooks, BATCHES_FEATURE: self._batches}
+        features = {feature: feature for feature, items in used.items() if items}
+        if manifest.is_required:
+            features[MANIFESTS_FEATURE] = (
+                "published options" if manifest.publishes_options else "quotas with `once=True`"
+            )
+        return features
+
+    def add_limits(self, declared: Iterable[LimitDeclaration]) -> None:
+        """Declare those of a step's limits that belong to another app, or that were created after the start."""
+        for limit in declared:
+            if limit.name not in self._limit_names and len(self._limit_names) < limits.NAMED_LIMITS_MAX:
+                self._limit_names.add(limit.name)
+                self._new_limits.append(limit)
+                self.is_due = True
+
+    def on_manifest_wanted(self) -> None:
+        if not self._is_manifest_wanted:
+            self._is_manifest_wanted, self._omits_manifest, self.is_due = True, False, True
+
+    def on_session_lost(self) -> None:
+        self._is_manifest_wanted = False
+
+    def build(self, rid: int, session: bytes, queues: list[str], lacks: Callable[[str], bool]) -> m.RegisterWorker:
+        """Return the registration. ``lacks`` reports whether the broker's HELLO reply omitted a feature."""
+        settings, manifest = self._settings, self._manifest
+        # A submission can override a task's queue, so the task is also watched in each queue that this worker serves.
+        hooks = [list(hook._replace(queues=sorted({*hook.queues, *settings.queues}))) for hook in manifest.hooks]
+        absent = {Feature.NO_HOOKS: bool(hooks), Feature.MANIFEST: not self._has_manifest}
+        # The worker lists its optional features as if they were task types. An old broker then treats each as a type
+        # that no task has.
+        types = [*self._handlers.types, *[feature for feature in Feature if not absent.get(feature)]]
+        is_supported = self._is_manifest_wanted or not lacks(MANIFESTS_FEATURE)
+        self._has_sent_manifest = self._has_manifest and is_supported and not self._omits_manifest
+        self._sent_limits = self._new_limits[:1]  # One at a time, so that a rejection affects no other limit.
+        return m.RegisterWorker(
+            rid, session, settings.name, types[: limits.SESSION_TYPES_MAX], queues, settings.info,
+            limits=[limit.to_wire() for limit in (*self._limits, *self._sent_limits)] or None,
+            hooks=hooks or None,
+            batches=None if lacks(BATCHES_FEATURE) else self._batches or None,
+            manifest=manifest.to_wire(set(self._handlers.types)) if self._has_sent_manifest else None,
+        )  # fmt: skip
+
+    def on_accepted(self) -> None:
+        self._limits += self._sent_limits
+        self._on_answered()
+
+    def on_rejected(self, error: TqError) -> bool:
+        """Leave an optional part out of later registrations after a permanent error. Return False if there is none."""
+        has_optional_manifest = self._has_sent_manifest and not self._manifest.is_required
+        if self._sent_limits:
+            self._log_event(LIMITS_REJECTED_EVENT, {"limit": self._sent_limits[0].name, "error": error.message})
+        elif has_optional_manifest:
+            self._omits_manifest = True
+            if self._is_manifest_wanted:  # Only then has the rest of the registration been accepted before.
+                self._log_event(MANIFEST_REJECTED_EVENT, {"error": error.message})
+        self._on_answered()
+        return bool(self._sent_limits) or has_optional_manifest
+
+    def _on_answered(self) -> None:
+        del self._new_limits[: len(self._sent_limits)]
+        owes_manifest = self._is_manifest_wanted and not (self._has_sent_manifest or self._omits_manifest)
+        self.is_due = bool(self._new_limits) or (self._has_manifest and owes_manifest)
