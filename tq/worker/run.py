@@ -23,6 +23,7 @@ from tq.observability import log_setup
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
+from tq.worker.app_environment import choose_default_brokers, warn_if_metrics_were_set
 from tq.worker.connection_overrides import ConnectionOverrides
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
@@ -178,8 +179,13 @@ def run_once(
     If ``reload_since_ms`` is set, the worker restarts when a source file is modified after that Unix time.
     ``metrics`` is the server that exports the metrics, if any.
     """
+    environ = dict(os.environ)
     # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
+    if not options.has_explicit_brokers and not getattr(loaded.app, "brokers", None):
+        options = attrs.evolve(options, brokers=choose_default_brokers(options.brokers, environ, os.environ))
+    if metrics is None:
+        warn_if_metrics_were_set(environ, os.environ)
     probe_capabilities(warn_missing_capability)  # After loading, because the app may patch a library.
     random = RealRandom()
     app_queues = default_queues(loaded.app)

@@ -6,6 +6,7 @@ import os
 
 import attrs
 import pytest
+from structlog.testing import capture_logs
 
 from tq import App
 from tq.auth import api_keys
@@ -71,3 +72,27 @@ def test_queues_default_to_those_of_the_app() -> None:
     assert run.default_queues(Shop()) == ["mail", "payments"]
     assert run.default_queues(AnApp(None)) == ["default"]
     assert run.default_queues(None) == ["default"]
+
+
+@pytest.mark.parametrize(
+    ("before", "is_explicit", "expected", "warnings"),
+    [("", False, "module:1", 0), ("shell:1", False, "shell:1", 1), ("shell:1", True, "shell:1", 0)],
+)
+def test_module_can_set_the_brokers_unless_they_were_already_set(monkeypatch, before, is_explicit, expected, warnings):
+    class Connecting(Exception):
+        pass
+
+    def load(_module):
+        monkeypatch.setenv("TQ_BROKERS", "module:1")
+        return LoadedApp(Handlers(), app=App())
+
+    def resolve(options, _loaded):
+        raise Connecting(options.brokers)
+
+    monkeypatch.setenv("TQ_BROKERS", before)
+    monkeypatch.setattr(run, "load_or_explain", load)
+    monkeypatch.setattr(run, "resolve_connection_options", resolve)
+    options = run.WorkerOptions("m", before or "default:1", 1, ["q"], None, 1.0, "info", "text", is_explicit)
+    with capture_logs() as logs, pytest.raises(Connecting, match=expected):
+        run.run_once(options, ".")
+    assert len(logs) == warnings

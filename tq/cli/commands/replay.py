@@ -34,6 +34,7 @@ from tq.util.quantities import pluralize
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
+    from tq.worker.handlers import LoadedApp
 
 CONCURRENCY: Final = 16
 """How many histories are replayed concurrently. A task that diverges spends most of its time waiting."""
@@ -95,10 +96,14 @@ def replay(
     call_timeout_s = times.parse_duration("--call-timeout", call_timeout) or 0.0
     if ids and (queue or type):
         raise typer.BadParameter("give either task IDs, or --queue and --type", param_hint="ID")
+    from tq.worker.lifecycle.import_errors import load_or_explain
+
+    with redirect_stdout(sys.stderr):  # The app is imported first, because it may set TQ_BROKERS.
+        loaded = load_or_explain(app_path.resolve_app_path(module))
     with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
         task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
         documents = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
-        reports = _replay_all(app_path.resolve_app_path(module), client, documents, call_timeout_s)
+        reports = _replay_all(loaded, client, documents, call_timeout_s)
     counts = Counter(str(report.status) for report in reports)
     findings = [report for report in reports if report.status != "ok"]
     if common.output is Format.TABLE:
@@ -154,8 +159,10 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
         fail(f"cannot write the histories to {directory}: {error.strerror}")
 
 
-def _replay_all(target: str, client: Client, documents: Iterator[dict[str, Any]], call_timeout_s: float) -> list[Any]:
-    """Load the app ``target``, replay each step history against its code, and return one report for each task.
+def _replay_all(
+    loaded: LoadedApp, client: Client, documents: Iterator[dict[str, Any]], call_timeout_s: float
+) -> list[Any]:
+    """Replay each step history against the app's code, and return one report for each task.
 
     Nothing is written to the cluster. ``call_timeout_s`` is how long to wait for the code to make the next recorded
     call. Only ``CONCURRENCY`` histories are in memory at a time.
@@ -165,11 +172,9 @@ def _replay_all(target: str, client: Client, documents: Iterator[dict[str, Any]]
     from tq.model.exported_history import ExportedHistory
     from tq.runtime.trio_order import fifo_scheduling
     from tq.worker.durable.dry_run import read_only, replay_history
-    from tq.worker.lifecycle.import_errors import load_or_explain
     from tq.worker.log import configure_logging
 
     configure_logging("error", "text")
-    loaded = load_or_explain(target)
     reports: list[Any] = []
     # As in a worker, trio must run coroutines in a fixed order (`fifo_scheduling`), so that replays are repeatable.
     with read_only(loaded, client), fifo_scheduling(), ThreadPoolExecutor(CONCURRENCY) as pool:
