@@ -110,7 +110,10 @@ class Dispatcher:
         admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router, notices)
         keys = ApiKeyHandlers(replica, auditor, confirm, self._authorizer.revoking_keys, authenticator.last_used)
         schedules = CronHandlers(replica, propose, auditor)
-        subscriptions = SubscriptionHandlers(context.node, replica.applier, replica.events, replica.waits, router)
+        misses = ReadMisses(context, replica, self.dispatch)
+        subscriptions = SubscriptionHandlers(
+            context.node, replica.applier, replica.events, replica.waits, misses.catch_up
+        )
         failures = FailureHandlers(replica, clock)
         self.history = HistoryHandlers(replica, statistics, remote_nodes)
         self.key_values = KeyValueHandlers(replica, propose, deadlines)
@@ -123,7 +126,6 @@ class Dispatcher:
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
             LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor), ValueHandlers(replica),
         )  # fmt: skip
-        misses = ReadMisses(context, replica, self.dispatch)
         for lookup in LOOKUPS:
             self._handlers[lookup] = partial(misses.handle, self._handlers[lookup])
 

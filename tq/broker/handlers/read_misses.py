@@ -56,7 +56,7 @@ class ReadMisses:
 
         def look_up() -> None:
             if self._find_error(requester, message) is not None or self._may_omit_item(requester, message):
-                self._catch_up(requester, message.rid, respond)
+                self.catch_up(requester, message.rid, respond)
             else:
                 handler(requester, message)
 
@@ -68,7 +68,7 @@ class ReadMisses:
         # A client's own write is at or below `min_index`, so reading it needs no request to the leader.
         self._replica.when_applied(requester, message.rid, message.min_index, look_up)
 
-    def _catch_up(self, requester: Requester, rid: int, respond: Callable[[bool], None]) -> None:
+    def catch_up(self, requester: Requester, rid: int, respond: Callable[[bool], None]) -> None:
         """Call ``respond`` with whether this node has caught up, unless the client abandons the request first."""
         deadlines = self._context.deadlines
 

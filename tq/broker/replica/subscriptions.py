@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
-from tq.broker.core.routing import LeaderState, Router
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.events import CONNECTION_SUBSCRIPTIONS_MAX, ORDINAL_MAX, EventStream
 from tq.broker.replica.result_waiters import WaitRegistry
@@ -18,9 +18,9 @@ from tq.protocol.event_filter import EventFilter
 from tq.raft.node import Node
 
 CATCH_UP_TIMEOUT_MS: Final = 2_000
-"""How long a node with a leader waits to reach a subscriber's resume position.
+"""How long a node waits to reach a subscriber's resume position.
 
-After that, the position is assumed to come from another cluster's log, which this one might take years to reach. The
+After that, the node asks the leader. A position that the leader has not reached comes from another cluster's log. The
 subscription then starts at the current position and reports a gap.
 """
 
@@ -31,7 +31,7 @@ class SubscriptionHandlers:
     _applier: Applier
     _events: EventStream
     _waits: WaitRegistry
-    _router: Router
+    _catch_up: Callable[[Requester, int, Callable[[bool], None]], None]
 
     @handles(m.Subscribe)
     def subscribe(self, requester: Requester, message: m.Subscribe) -> None:
@@ -47,19 +47,18 @@ class SubscriptionHandlers:
             return
 
         def on_wait_over(in_time: bool) -> None:
-            """Start the subscription after waiting for this node to reach the client's resume position.
-
-            If the cluster has a leader and the position is still not committed, the position probably comes from
-            another cluster's log. The subscription then starts at the current position and reports a gap.
-            """
             # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(message.rid, None)
-            # The leader is either this node (SERVING) or another one (REMOTE).
-            has_leader = self._router.leader_state in (LeaderState.SERVING, LeaderState.REMOTE)
-            if in_time or not has_leader or resume_after[0] <= self._committed_index:
+            if in_time or resume_after[0] <= self._committed_index:
                 self._subscribe(requester, message, resume_after)
             else:
+                self._catch_up(requester, message.rid, on_caught_up)
+
+        def on_caught_up(is_confirmed: bool) -> None:
+            if is_confirmed and resume_after[0] > self._committed_index:
                 self._subscribe(requester, message, None, has_gap=True)
+            else:
+                self._subscribe(requester, message, resume_after)
 
         requester.on_close[message.rid] = self._waits.wait_for_index(resume_after[0], CATCH_UP_TIMEOUT_MS, on_wait_over)
 

@@ -111,7 +111,7 @@ def test_unreachable_position_is_reported_as_a_gap(rig):
 
 def subscriptions_at(rig: BrokerRig, node: Any) -> Any:
     broker = rig.broker
-    return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, broker.router)
+    return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, lambda _requester, _rid, respond: respond(False))
 
 
 def test_lagging_node_replies_when_it_reaches_the_position(rig):
@@ -125,6 +125,16 @@ def test_lagging_node_replies_when_it_reaches_the_position(rig):
     peer.submit(task(2), task(3))
     assert [type(message) for message in listener.sent] == [m.SubscribeReply]
     assert listener.ids == [task_id(3)], "the subscriber already has the first event of that index"
+
+
+def test_position_is_kept_if_the_leader_cannot_confirm_that_it_is_unreachable(rig):
+    peer = connect_with_task(rig)
+    index, listener = rig.broker.applied_index, Listener()
+    subscriptions_at(rig, Behind(index, index)).subscribe(listener, m.Subscribe(1, None, [index + 1, 0]))
+    rig.advance_ms(2_100)
+    assert listener.sent[0].complete
+    peer.submit(task(2), task(3))
+    assert listener.ids == [task_id(3)]
 
 
 def test_catch_up_entries_are_not_new_events(rig):
