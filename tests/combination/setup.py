@@ -53,5 +53,6 @@ class Setup:
     releases: tuple[Release, ...] = (Release(),)
     resolution: Callable | None = None
     crashes: bool = False
+    has_short_retention: bool = False
     interruptions: tuple[Callable, ...] = ()
     final_state: Literal["completed", "cancelled", "dead"] = "completed"

@@ -64,6 +64,8 @@ class SimulatedStage:
         self._broker = broker
         self._workers = {}
         self._api_key, self._task_client = None, broker.client
+        if setup.has_short_retention:  # A child is purged before the lease of its crashed parent expires.
+            self.client.set_queue(CHILD_QUEUE, finished_keep=1, dead_keep=1)
         if setup.has_restricted_key:
             self._api_key = self.client.create_key("worker", "worker", queues=[MAIN, CHILD_QUEUE]).key
             self._task_client = broker.new_client(api_key=self._api_key)

@@ -50,7 +50,11 @@ def submit_one(app: AppInterface, spec: TaskSpec, call: TaskCall, conflict: Conf
     resolution = yield from _resolve(app, spec, call, conflict)
     if resolution is None:
         raise conflict
-    return resolution if isinstance(resolution, Submitted) else (yield client_call(app, Client.submit_spec, resolution))
+    return (
+        resolution
+        if isinstance(resolution, Submitted)
+        else (yield from client_call(app, Client.submit_spec, resolution))
+    )
 
 
 def submit_batch(
@@ -118,12 +122,12 @@ def complete_promise(
     content_type, data = guarded(codec).encode(value, hint)
     result: T
     try:
-        result = yield client_call(app, method, promise, data, content_type=content_type)
+        result = yield from client_call(app, method, promise, data, content_type=content_type)
     except Conflict as conflict:
         id = promise.id if isinstance(promise, TaskSpec) else promise
         assert id is not None  # The spec of a promise has the ID that is derived from its key.
         try:
-            task: TaskInfo = yield client_call(app, Client.get, id, parts=PART_RESULT, linearizable=True)
+            task = yield from client_call(app, Client.get, id, parts=PART_RESULT, linearizable=True)
             if task.state != "completed" or task.result is None:
                 raise
             content_type, data = task.result_content_type or "", task.result
@@ -132,7 +136,7 @@ def complete_promise(
                 raise
         except (InvalidRequest, NotFound, PermissionDenied):  # The existing value cannot be compared.
             raise conflict from None
-        result = yield client_call(app, method, promise, data, content_type=content_type)
+        result = yield from client_call(app, method, promise, data, content_type=content_type)
     return result
 
 
@@ -145,7 +149,7 @@ def _resolve(
         return None
     task: TaskInfo | None = None
     try:
-        task = yield client_call(app, Client.get, id, parts=PART_PAYLOAD, linearizable=True)
+        task = yield from client_call(app, Client.get, id, parts=PART_PAYLOAD, linearizable=True)
     except PermissionDenied:
         pass
     except NotFound as error:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
+
+import attrs
 
 from tq.app.interfaces import AppInterface, ClientMethod
 from tq.verdicts import Stopped
@@ -18,18 +20,24 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Effect(NamedTuple):
+@attrs.frozen
+class Effect(Generic[T]):
     """One action in two forms: ``run`` blocks the calling thread, and ``arun`` returns an awaitable."""
 
-    run: Callable[[], Any]
-    arun: Callable[[], Awaitable[Any]]
+    run: Callable[[], T]
+    arun: Callable[[], Awaitable[T]]
+
+    def __iter__(self) -> Effects[T]:
+        """Yield the effect. Unlike ``yield effect``, ``yield from effect`` has the type of the result."""
+        result: T = yield self
+        return result
 
 
-Effects = Generator[Effect, Any, T]
+Effects = Generator[Effect[Any], Any, T]
 """A generator that yields effects and finally returns a ``T``."""
 
 
-def client_call(app: AppInterface, method: ClientMethod[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Effect:
+def client_call(app: AppInterface, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Effect[T]:
     """Return an effect that calls ``method``, such as ``Client.get``, on the app's client."""
     return Effect(
         lambda: getattr(app.client, method.__name__)(*args, **kwargs), partial(app.acall, method, *args, **kwargs)

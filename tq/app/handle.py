@@ -396,7 +396,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         if timeout is None or timeout <= 0:  # Polling with timeout=0 must stay a single request.
             return
         try:
-            explanation: Explanation = yield client_call(
+            explanation = yield from client_call(
                 self._app, Client.explain, self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S
             )
         except TqError as failure:

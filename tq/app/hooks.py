@@ -144,7 +144,7 @@ class Hook:
         parts = _PART_RESULT | (_PART_PAYLOAD if self._argument_names else 0)
         try:
             # A follower might still show the task as running.
-            info: TaskInfo = yield client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True)
+            info = yield from client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True)
         except NotFound as error:
             if error.detail.get("purged"):  # Only the rerun of a completed hook can outlive its task.
                 raise BadArguments(InvalidRequest(f"cannot run the hook, because {error.message}")) from error
@@ -167,7 +167,7 @@ class Hook:
     def _fetch_chained(self, id: str) -> Effects[dict[str, Any]]:
         """Return the watched task's arguments from earlier tasks, and the defaults of its other parameters."""
         app, watched = self.watched.app, self.watched.definition
-        history = ExportedHistory.from_json((yield client_call(app, Client.export_history, id)))
+        history = ExportedHistory.from_json((yield from client_call(app, Client.export_history, id)))
         if history.inputs is None:
             return {}
         inputs = Inputs([*history.inputs, None])

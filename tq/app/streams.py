@@ -290,16 +290,20 @@ class _Subscriber:
         """
         if self._codec is None:
             # `parts=0` omits the task's payload and result.
-            task = yield client_call(self._app, Client.get, self._task_id, parts=0)
+            task = yield from client_call(self._app, Client.get, self._task_id, parts=0)
             self._codec = codec_of(self._app, task.type)
         if _simulated_client(self._app) is not None:
             offset = self._offset or 0
-            rows, self.is_finished = yield client_call(self._app, _SimulatedClient.handed_out, self._task_id, offset)
+            rows, self.is_finished = yield from client_call(
+                self._app, _SimulatedClient.handed_out, self._task_id, offset
+            )
             self._offset = offset + len(rows)
             parts = decode_entries(rows, offset + 1)
         else:
             # Continue after the previous page, or start after the caller's offset.
-            page = self._page = yield client_call(self._app, Client.streamed, self._task_id, self._page or self._offset)
+            page = self._page = yield from client_call(
+                self._app, Client.streamed, self._task_id, self._page or self._offset
+            )
             parts, self.is_finished = page.entries, page.end is not None
         return [
             # Only an event of the kind "part" has a value. The others report restarts and gaps.

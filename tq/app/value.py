@@ -182,7 +182,7 @@ def _fetch(value: Value[Any], id: bytes, after: int, wait_s: float | None) -> Ef
             f"cannot read the value {value.name!r} in the function of a durable task, because a replay could read "
             "another value. Read it inside a step."
         )
-    seen: TaskValues = yield client_call(value.app, Client.task_values, id, name=value.name, after=after, wait=wait_s)
+    seen = yield from client_call(value.app, Client.task_values, id, name=value.name, after=after, wait=wait_s)
     return seen
 
 

@@ -73,6 +73,7 @@ from tq.client.calls import (
     encode_call,
     has_grants,
 )
+from tq.client.parent_task import WithParent
 from tq.client.requests import Connection
 from tq.errors import (
     BrokerUnavailable,
@@ -677,6 +678,9 @@ class ClientCore:
             self._send_later(call, _retry_delay_ms(error))
         elif isinstance(error, (NotLeader, BrokerUnavailable)):
             self._retry_later(call, error)
+        elif isinstance(error, Unsupported) and isinstance(call.make_request, WithParent):
+            call.make_request = call.make_request.plain
+            self._queue.appendleft(call)
         elif (
             isinstance(error, Unsupported)
             and call.subscription is not None

@@ -37,7 +37,7 @@ from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.batches.gather import BatchLanes
 from tq.statemachine.decode import decode, encode
-from tq.statemachine.durable import pause, promises, run_again, signals, step_log, undo
+from tq.statemachine.durable import children, pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.hooks import declarations
 from tq.statemachine.hooks.hook_index import HookIndex
@@ -203,9 +203,9 @@ class StateMachine:
         lanes = gates.open_lanes([queue], [base])
         return sum([min(gates.capacity(lane), self.ready_counts[queue, lane.number]) for lane in lanes])
 
-    def gates(self) -> Gates:
-        """Return the named limits as of the last entry."""
-        return Gates(self._txn, self._named_limits, self.time_ms)
+    def gates(self, now_ms: int | None = None) -> Gates:
+        """Return the named limits at ``now_ms``, which defaults to the time of the last entry."""
+        return Gates(self._txn, self._named_limits, now_ms or self.time_ms)
 
     def queue_capacity(self, queue: int) -> int:
         """Return how many tasks the queue's limits allow to start now. This is 0 if the queue is paused."""
@@ -335,6 +335,8 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.RunAgain: run_again.run_again,
     c.Resolve: pause.resolve,
     c.Signal: signals.send_signal,
+    c.SubmitChildren: children.submit_children,
+    c.SignalFromTask: children.signal_from_task,
     c.LeasesExpire: session_lifecycle.expire_leases,
     c.SessionsEnd: session_lifecycle.end_sessions,
     c.Cancel: cancel.cancel,

@@ -90,3 +90,7 @@ HIDDEN_HOOKS_FORMAT: Final = 7
 """A worker cannot replace or delete a hook that its API key may not see."""
 HOOK_INPUTS_FORMAT: Final = 7
 """The results that a task received as arguments are retained for its hook."""
+CHILD_RETENTION_FORMAT: Final = 7
+"""What a durable task submits is retained from the entry that accepts it."""
+CHILD_RETRIES_FORMAT: Final = 7
+"""Retrying a durable task also retries the children that were cancelled with it."""

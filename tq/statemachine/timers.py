@@ -22,9 +22,9 @@ from tq.statemachine.log_formats import (
     KEYED_PROMISES_FORMAT,
     WORKFLOW_RULES_FORMAT,
 )
-from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
+from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, retry_purge, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final, to_pending
+from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final
 from tq.statemachine.workflows import group_transitions, inputs, retention_refs
 from tq.store import keys
 from tq.store.tables import Table
@@ -136,7 +136,7 @@ _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
 }
 """Handlers that receive an ID and delete or move their timer row themselves."""
 _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
-    Timer.DUE: lambda ctx, task: to_pending(ctx, task, Event.DUE),
+    Timer.DUE: retry_purge.on_due,
     Timer.EXPIRES: lambda ctx, task: to_final(ctx, task, Event.EXPIRE, State.EXPIRED),
     Timer.DEADLINE: _on_deadline,
     Timer.GRACE: _on_grace_over,

@@ -32,6 +32,7 @@ machine's loops cannot afford a call for each row.
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
 |            | "jr", id, id · "jo", id, id · "jn", id                           | references, `tq/statemachine/durable/references.py` |
+|            | "jc", id, number u64                                             | id, `tq/statemachine/durable/cancelled_children.py` |
 |            | "js", id                                                         | sweeps, `tq/statemachine/durable/earlier_runs.py` |
 |            | "jp", position                                                   | id, `tq/statemachine/durable/keyed_promises.py` |
 |            | "v", 0, id · "v", 1, id, id                                      | step copies, `tq/statemachine/durable/step_copy.py` |
@@ -362,6 +363,11 @@ REFERENCE_ITEM: Final = _LAST_ID
 def current_run(id: bytes) -> bytes:
     """Return the key that stores how often task ``id`` has continued as new."""
     return b"jn" + id
+
+
+def cancelled_children(id: bytes) -> bytes:
+    """Return the prefix of the numbered rows that list the children that were cancelled with task ``id``."""
+    return b"jc" + id
 
 
 def sweep(id: bytes) -> bytes:

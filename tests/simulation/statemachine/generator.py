@@ -175,12 +175,17 @@ class CommandGenerator:
             **waits, **limited, **times,
         )  # fmt: skip
 
+    def parent(self) -> bytes:
+        return self.pick(bytes(16), *self.known())
+
     def submit(self) -> c.Command:
         parents = self.some(self.known(), 4)
         specs: list[Spec] = []
         for _ in range(self.pick(1, 2, 4)):
             specs.append(self.spec([*parents, *[spec.id for spec in specs]]))
         fields = (list(map(encode, specs)), self.one_in(5))
+        if self.one_in(4):
+            return c.SubmitChildren(*fields, parent=self.parent())
         return c.SubmitScoped(*fields, [self.pick(*QUEUES)]) if self.one_in(4) else c.Submit(*fields)
 
     def submit_groups(self) -> c.Command:
@@ -189,6 +194,8 @@ class CommandGenerator:
         inner, outer = self.new_id("g"), self.new_id("g")
         rows = [[inner, "i", None, ids[1:], ids[:1]], [outer, "o", self.pick(None, 1_000), [inner], []]]
         specs = [encode(spec) for spec in (*members, self.spec([inner, outer]))]
+        if self.one_in(4):
+            return c.SubmitChildren(specs, True, [], rows, None, self.parent())
         return c.SubmitScoped(specs, False, [QUEUES[0]], rows) if self.one_in(4) else c.SubmitGroups(specs, rows)
 
     def act(self) -> c.Command:
@@ -247,7 +254,8 @@ class CommandGenerator:
         to = self.pick(self.pick(*unfinished), self.pick(*unfinished, *self.known()), key, encode(start), encode(start))
         operation = self.new_id("o") if not self.one_in(8) else b"reused".ljust(16, b"\0")
         queue = self.pick("", "", "", *QUEUES)
-        return c.Signal(operation, to, self.pick(*SIGNALS), "t", self.pick(b"1", b"22"), queue)
+        fields = operation, to, self.pick(*SIGNALS), "t", self.pick(b"1", b"22"), queue
+        return c.SignalFromTask(*fields, self.parent()) if self.one_in(4) else c.Signal(*fields)
 
     def resolve(self) -> c.Command:
         """Generate a resolution, usually for tasks that are paused or are being tried again."""

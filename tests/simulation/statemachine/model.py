@@ -158,6 +158,7 @@ class Task:
     has_had_start_signal: bool = False  # A signal has come with a task to start.
     references: dict[bytes, Reference] = field(default_factory=dict)  # The items that its step records name
     outlived_ids: set[bytes] = field(default_factory=set)  # Items that a finished run did not hand over
+    cancelled_children: list[bytes] = field(default_factory=list)
     own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
     first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
     limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
@@ -315,6 +316,10 @@ class Model:
                 return self.waits.settle(command)
             case c.RunAgain():
                 return run_again(self, command)
+            case c.SubmitChildren():
+                return self.references.on_children(command, self.submit_scoped(command))
+            case c.SignalFromTask():
+                return self.references.on_signal(command, self.signals.send(command))
             case c.Signal():
                 return self.signals.send(command)
             case c.Resolve():
@@ -1170,7 +1175,7 @@ class Model:
             elif not self.retention.has_referrer(id, is_over_capacity=True):
                 self.tasks[id].result = self.tasks[id].recount_at = None  # Its smaller size counts again.
         elif kind is Timer.DUE:
-            self.to_pending(self.tasks[id])
+            self.waits.on_due(self.tasks[id])
         elif kind is Timer.WAKE and self.tasks[id].reason == "diverged":
             self.pauses.try_again(self.tasks[id])
         elif kind is Timer.WAKE:
@@ -1238,7 +1243,12 @@ class Model:
             self.edges.wait(task, delay)
         else:
             assert delay is not None
-            self._begin(task, self.time + delay)
+            if self.waits.has_children_to_restart(task):
+                self._begin(task, self.time + delay + 1)
+                task.due -= 1  # The task is scheduled even if it is already due.
+            else:
+                task.cancelled_children = []
+                self._begin(task, self.time + delay)
         self.references.reopen_promises(task)
         home = self.groups.group_of(task.spec.id)
         if alone and home is not None:
@@ -1249,7 +1259,7 @@ class Model:
     def purge(self, id: bytes) -> list[Any]:
         if id in self.groups.groups:
             group = self.groups.groups[id]
-            if group.state in FINAL_STATES and (self.inputs.is_result_needed(id) or self.inputs.has_durable_owner(id)):
+            if group.state in FINAL_STATES and (self.inputs.is_result_needed(id) or self.inputs.is_owned(id)):
                 return [group.state, InvalidState("")]
             return self.groups.purge(group)
         task = self.tasks.get(id)

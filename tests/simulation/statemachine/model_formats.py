@@ -23,7 +23,7 @@ COMMANDS = {
     5: "FormatRaise Resolve SubmitScoped Signal",
     6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle "
     "HooksDeclare HooksRemove ValuesSet BatchesDeclare",
-    7: "ManifestDeclare",
+    7: "SubmitChildren SignalFromTask ManifestDeclare",
 }
 FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
 TASK_OPTIONS = {

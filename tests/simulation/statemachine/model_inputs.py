@@ -36,8 +36,10 @@ class Inputs:
     def has_durable_owner(self, id: bytes) -> bool:
         """Return whether an unfinished durable task retains the item or a group that contains it."""
         home = self.model.groups.group_of(id)
-        is_owned = any(self.model.references.blocks_purge(task, id) for task in self.model.tasks.values())
-        return is_owned or (home is not None and self.has_durable_owner(home.id))
+        return self.is_owned(id) or (home is not None and self.has_durable_owner(home.id))
+
+    def is_owned(self, id: bytes) -> bool:
+        return any(self.model.references.blocks_purge(task, id) for task in self.model.tasks.values())
 
     def has_consumer(self, id: bytes) -> bool:
         """Return whether another task may still need this task's result."""

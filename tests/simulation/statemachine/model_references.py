@@ -33,7 +33,32 @@ class References:
         self.model = model
 
     def on_step(self, task: Task, row: bytes) -> None:
-        for id in referenced_ids(row):
+        self._refer(task, referenced_ids(row))
+
+    def on_children(self, command, response):
+        """Let the parent refer to everything accepted that is not a member or dependency of something else."""
+        if isinstance(response, list):
+            specs = list(map(self.model.read_spec, command.specs))
+            inner = [id for group in command.groups for id in group[3] + group[4]]
+            inner += [id for spec in specs if spec for id, _on in spec.depends_on]
+            ids = [spec and spec.id for spec in specs] + [group[1] is not None and group[0] for group in command.groups]
+            for id, item in zip(ids, response[0] + response[1] if command.groups else response, strict=True):
+                if id and id not in inner and (item == 0 or item[3] is None):
+                    self._refer_from(command.parent, (item and item[2]) or id)
+        return response
+
+    def on_signal(self, command, response):
+        if isinstance(response, list):
+            self._refer_from(command.parent, response[0])
+        return response
+
+    def _refer_from(self, parent: bytes, id: bytes) -> None:
+        if parent in self.model.tasks:
+            self.model.tasks[parent].has_children = True
+            self._refer(self.model.tasks[parent], [id])
+
+    def _refer(self, task: Task, ids: list[bytes]) -> None:
+        for id in ids:
             item = self.model.edges.item(id)
             if item is None or item is task:
                 continue

@@ -75,14 +75,15 @@ class Waits:
         for more in body[3:4]:
             own += more
         if own:
-            self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace)))
+            owner = task.id if task.step_log or task.checkpoint is not None else None
+            self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace, owner)))
 
     def cancel_children(self, task: Task, grace: int) -> None:
         """Cancel a task's children, even if the task was woken and has only diverged or not run since."""
         if task.awaited is not None and (task.awaited[0] == task.fence or task.pause is not None):
             self.queue_child_cancellations(task, task.awaited[1], grace)
 
-    def cancel_if_orphaned(self, id: bytes, since: int, grace: int) -> None:
+    def cancel_if_orphaned(self, id: bytes, since: int, grace: int, owner: bytes | None = None) -> None:
         model = self.model
         item = model.edges.item(id)
         if item is None or item.state in FINAL_STATES or item.created < since or model.groups.group_of(id) is not None:
@@ -90,10 +91,42 @@ class Waits:
         for other in model.tasks.values():
             if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
                 return
+        if owner in model.tasks:
+            if model.tasks[owner].state not in FINAL_STATES:
+                return
+            if id not in model.tasks[owner].own_promises:
+                model.tasks[owner].cancelled_children.append(id)
         if id in model.tasks:
             for parent, _on in sorted(item.unresolved_edges):
-                model.groups.work_queue.append(("abandon", b"", [parent], (since, grace)))
+                model.groups.work_queue.append(("abandon", b"", [parent], (since, grace, owner)))
         model.cancel(id, grace)
+
+    def has_children_to_restart(self, task: Task) -> bool:
+        return any(self._is_stopping(id) or self._is_cancelled(id) for id in task.cancelled_children)
+
+    def on_due(self, task: Task) -> None:
+        """Restart the children that were cancelled with the task, and then make it pending."""
+        while task.cancelled_children:
+            if self._is_stopping(task.cancelled_children[-1]):
+                task.due = self.model.time + 250
+                return
+            id = task.cancelled_children.pop()
+            if self._is_cancelled(id):
+                self.model.retry(id, 0, False)
+                if id not in self.model.tasks:
+                    task.due = self.model.time + 1
+                    return
+        self.model.to_pending(task)
+
+    def _is_cancelled(self, id: bytes) -> bool:
+        item = self.model.edges.item(id)
+        return item is not None and item.state is State.CANCELLED
+
+    def _is_stopping(self, id: bytes) -> bool:
+        item = self.model.edges.item(id)
+        if item is None or item.state in FINAL_STATES:
+            return False
+        return item.grace is not None if id in self.model.tasks else item.cancelled
 
     # ---- promises ----------------------------------------------------------------------------------
 

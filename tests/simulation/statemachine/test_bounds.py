@@ -327,6 +327,8 @@ def odd_commands(draw: st.DrawFn) -> Any:
             [0, ["t", draw(odd)]],
             "ana",
         ],
+        Op.SUBMIT_CHILDREN: [[draw(odd)], False, [], [], None, number_id(1)],
+        Op.SIGNAL_FROM_TASK: [number_id(14), number_id(1), "pay", "t", b"yes", "", draw(st.just(number_id(1)) | odd)],
         Op.SIGNAL: [number_id(14), draw(st.just(number_id(1)) | odd), "pay", "t", b"yes", ""],
         Op.RUN_AGAIN: [number_id(13), number_id(1), [draw(odd)]],
         Op.REMEMBER: [[[number_id(1), 3 * limits.FENCE_ORDINALS, 0, b"row", draw(odd), draw(odd)]]],

@@ -30,6 +30,8 @@ WITHOUT = {
     Op.RESOLVE,
     Op.SUBMIT_SCOPED,
     Op.SIGNAL,
+    Op.SUBMIT_CHILDREN,
+    Op.SIGNAL_FROM_TASK,
 }
 """The commands that need no script, because they have their own tests."""
 

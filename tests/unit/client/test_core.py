@@ -10,6 +10,7 @@ from tests.unit.client.rig import CoreRig
 from tq.client import core as c
 from tq.client.calls import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.client.core import Close, Connect, State, Wait
+from tq.client.parent_task import WithParent
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -935,3 +936,14 @@ def test_long_polls_leave_capacity_for_other_calls_and_are_all_served() -> None:
         rig.reply(*[m.ValuesReply(request.rid, 1, "work", 1, [], None) for request in requests])
         served += len(requests)
     assert served == sum(poll.done for poll in polls) == extra - 1
+
+
+def test_submission_is_repeated_without_its_parent_at_an_old_broker() -> None:
+    rig = CoreRig()
+    call = rig.core.start(WithParent(lambda rid: m.SubmitTask(rid, [b"spec"]), bytes(16)), None)
+    rig.connect()
+    for parent in (bytes(16), None):
+        (request,) = rig.read()
+        assert (request.specs, request.parent) == ([b"spec"], parent)
+        rig.reply_error(request.rid, Unsupported("too many fields"))
+    assert isinstance(call.error, Unsupported)

@@ -81,6 +81,8 @@ EXAMPLES: list[Command] = [
     c.FinishedBytesSet(1_000_000),
     c.Signal(OPERATION, "customer-1", "pay", "text/plain", b"yes", "q"),
     c.UndosHold([id_of(1)]),
+    c.SubmitChildren([b"x"], True, [], [], None, id_of(1)),
+    c.SignalFromTask(OPERATION, "customer-1", "pay", "text/plain", b"yes", "q", id_of(1)),
     c.ValuesSet([[id_of(1), 1024, 1, "stage", "text/plain", b"done"]]),
     c.LimitsDeclare(SESSION, [["api", "rate", "5/s"]]),
     c.LimitChange("api", "set", "tenant", "rate", "9/s", 0),

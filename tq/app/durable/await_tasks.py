@@ -243,7 +243,7 @@ def _wait_durably(
                 detail={"id": handle.id},
             )
         try:
-            info = source.info or (yield client_call(handle.app, Client.wait, id))  # This raises NotFound.
+            info = source.info or (yield from client_call(handle.app, Client.wait, id))  # This raises NotFound.
             return (yield from _read_result(operation, handle, info))
         except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
             step_log.waits.failures.append(WaitFailure(error, failure_record(), _is_definitive(error)))
@@ -292,7 +292,7 @@ def _fetch_unstored_result(operation: DurableOperation, handle: HandleInterface)
     """
 
     def fetch() -> Effects[Any]:
-        info = yield client_call(handle.app, Client.wait, handle.id)
+        info = yield from client_call(handle.app, Client.wait, handle.id)
         return (yield from _read_result(operation, handle, info))
 
     with operation.step_log.waits.working():

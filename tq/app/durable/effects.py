@@ -14,17 +14,17 @@ from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.step_log import StepLog
 
 
-def flush_step_log(step_log: StepLog) -> Effect:
+def flush_step_log(step_log: StepLog) -> Effect[Any]:
     """Return an effect that waits until the cluster has stored all appended step records."""
     return Effect(partial(flush, step_log), partial(aflush, step_log))
 
 
-def pause(step_log: StepLog, seconds: float) -> Effect:
+def pause(step_log: StepLog, seconds: float) -> Effect[Any]:
     """Return an effect that sleeps for ``seconds``, or until the task is cancelled."""
     return Effect(partial(step_log.context.wait_cancelled, seconds), partial(async_sleep, seconds))
 
 
-def despite_cancellation(effect: Effect, timeout_s: float) -> Effect:
+def despite_cancellation(effect: Effect[Any], timeout_s: float) -> Effect[Any]:
     """Return an effect that runs ``effect`` in a cancelled coroutine. Its result is None after a timeout or an error.
 
     The caller is about to raise the cancellation, which a request's error must not replace.
@@ -51,7 +51,7 @@ class Alarm:
         if self._event is not None:
             self._event.set()
 
-    def sleep(self, step_log: StepLog, seconds: float | None) -> Effect:
+    def sleep(self, step_log: StepLog, seconds: float | None) -> Effect[Any]:
         """Return an effect that sleeps for ``seconds``. An effect has a blocking form and an async form.
 
         In a coroutine, ``ring`` ends the sleep early, and None means no time limit. In a thread, only the task's

@@ -242,7 +242,7 @@ class SignalSource:
         # The request identifies the running attempt by its task ID and fencing token.
         id, fence = self._context.id_bytes, self._context.fence
         try:
-            unread: UnreadSignal | None = yield client_call(
+            unread = yield from client_call(
                 self.app, Client.peek_signal, id, fence, self.signal_name, after, wait_ms, self._deadline_ms
             )
         except Unsupported as error:

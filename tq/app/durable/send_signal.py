@@ -9,6 +9,7 @@ from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import Fingerprinter
 from tq.app.durable.interfaces import SignalInterface
+from tq.app.durable.parent_task import as_parent
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
@@ -45,9 +46,10 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
 
     def request(key: str | None) -> Effects[bytes]:
         try:
-            sent = yield client_call(
+            call = client_call(
                 signal.app, Client.signal, address, signal.name, data, content_type=content_type, idempotency_key=key
             )
+            sent = yield from as_parent(context, call)
         except Conflict as conflict:
             # Older brokers do not report the receiver of the first signal.
             receiver = conflict.detail.get("receiver") or (None if isinstance(to, (Unique, TaskNode)) else to)

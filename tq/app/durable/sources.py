@@ -59,9 +59,9 @@ class TaskSource:
         try:
             if wait_s:
                 with suppress(WaitTimeout):
-                    self.info = yield client_call(self.app, Client.wait, self.id, wait_s)
+                    self.info = yield from client_call(self.app, Client.wait, self.id, wait_s)
             while self.info is None:
-                info: TaskInfo = yield client_call(self.app, Client.get, self.id, parts=PARTS_OUTCOME)
+                info = yield from client_call(self.app, Client.get, self.id, parts=PARTS_OUTCOME)
                 if info.replaced_by is not None:
                     self.id = to_bytes("id", info.replaced_by)
                 elif info.ended:

@@ -100,7 +100,7 @@ class StepLimits:
                 return value
             yield from self._sleep_until(step_log.now_ms + value.wake_ms - step_log.log_ms)
 
-    def run_try(self, one_try: Effect) -> Effects[Any]:
+    def run_try(self, one_try: Effect[Any]) -> Effects[Any]:
         """Run one try and settle its charge. Return the function's value, or ``Paused`` if it has paused a limit."""
         charge, self._charge = self._charge, None
         assert charge is not None
@@ -175,7 +175,7 @@ class StepLimits:
     def _sleep_until(self, until_ms: int) -> Effects[None]:
         yield pause(self._step_log, max(0, until_ms - self._step_log.now_ms) / 1000)
 
-    def _wait_for(self, handoff: Handoff[T]) -> Effect:
+    def _wait_for(self, handoff: Handoff[T]) -> Effect[Any]:
         return Effect(partial(handoff.wait, self._context), handoff.await_value)
 
     def _check_open(self) -> None:

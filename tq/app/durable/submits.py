@@ -24,6 +24,7 @@ from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import despite_cancellation, flush_step_log
 from tq.app.durable.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
 from tq.app.durable.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
+from tq.app.durable.parent_task import as_parent
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import digest, submit_key
@@ -224,7 +225,7 @@ def check_no_outbox(workflow: AnyWorkflow) -> None:
 
 def _send_workflow(
     workflow: AnyWorkflow, ids: list[str], by: AttemptRef | None, is_duplicate: DuplicateCheck | None = None
-) -> Effect:
+) -> Effect[Any]:
     """Return the I/O request (``Effect``) that submits a workflow, in both a blocking and an asynchronous form.
 
     Its result is the outcome of each node. See ``submit_nodes`` for the arguments.
@@ -269,6 +270,7 @@ def submit_and_record(
     operation.step_log.check_open()
     # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
     send = _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
+    send = as_parent(operation.step_log.context, send)
 
     def record(outcomes: list[Submitted]) -> None:
         if is_awaited:  # A wait needs only the ID that it waits for.
@@ -335,14 +337,14 @@ def _was_submitted_before(
 
 def _has_same_call(app: AppInterface, id: TaskId, call: TaskCall) -> Effects[bool]:
     """Return whether the existing task ``id`` has the type and the arguments of ``call``."""
-    task = yield client_call(app, Client.get, id, parts=PART_PAYLOAD)
+    task = yield from client_call(app, Client.get, id, parts=PART_PAYLOAD)
     return duplicates.has_same_call(task, call)
 
 
 def _has_group_existed(app: AppInterface, group_id: str) -> Effects[bool]:
     """Return whether a group exists or was recently purged."""
     try:
-        yield client_call(app, Client.group, group_id)
+        yield from client_call(app, Client.group, group_id)
     except NotFound as error:
         return bool(error.detail.get("purged"))
     return True
@@ -584,7 +586,7 @@ def _send_batch(
     operation.step_log.check_open()
     if current_outbox() is not None:
         # A transactional outbox only writes the tasks to the application's database, so there are no conflicts yet.
-        written: list[Submitted] = yield client_call(app, Client.submit_many, specs, atomic=atomic)
+        written = yield from client_call(app, Client.submit_many, specs, atomic=atomic)
         return written
     try:
         outcomes = yield from _send_specs(app, specs, shared_calls, atomic)
@@ -625,7 +627,8 @@ def _send_specs(
     app: AppInterface, specs: list[TaskSpec], calls: Sequence[TaskCall | None], atomic: bool
 ) -> Effects[list[Submitted]]:
     def send(batch: list[TaskSpec]) -> Effects[list[Submitted]]:
-        outcomes: list[Submitted] = yield client_call(app, Client.submit_many, batch, atomic=atomic)
+        request = client_call(app, Client.submit_many, batch, atomic=atomic)
+        outcomes = yield from as_parent(context_outside_step(), request)
         return outcomes
 
     return duplicates.submit_batch(app, specs, calls, send)

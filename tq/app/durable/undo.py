@@ -85,7 +85,7 @@ def _index_steps(app: AppInterface, task_id: bytes) -> Effects[dict[str, StepInf
     steps: dict[str, StepInfo] = {}
     cursor = None
     while True:
-        page = yield client_call(app, Client.steps, task_id, cursor=cursor)
+        page = yield from client_call(app, Client.steps, task_id, cursor=cursor)
         for step in page.steps:
             if step.undo is not None:
                 undo_ids[step.key] = step.undo
@@ -106,7 +106,7 @@ def _find_undo_ids(app: AppInterface, context: Context) -> Effects[set[str]]:
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)
         try:
-            task = yield client_call(app, Client.get, previous_id)
+            task = yield from client_call(app, Client.get, previous_id)
         except NotFound:
             break
         previous_id = task.headers.get(RUN_AGAIN_HEADER)

@@ -46,7 +46,7 @@ def start_wait(operation: DurableOperation, ids: Sequence[bytes], timeout_ms: in
 
 def has_failed_since(operation: DurableOperation, app: AppInterface, since_ms: int) -> Effects[bool]:
     """Return whether an attempt of the task that runs ``operation`` has failed at or after the time ``since_ms``."""
-    task = yield client_call(app, Client.get, operation.step_log.context.id, parts=PART_HISTORY, linearizable=True)
+    task = yield from client_call(app, Client.get, operation.step_log.context.id, parts=PART_HISTORY, linearizable=True)
     return any(
         round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"
     )

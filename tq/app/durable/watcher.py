@@ -344,7 +344,7 @@ class _Watcher:
             # (``parts=0``).
             for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
-                    yield client_call(app, Client.get, self._step_log.context.id, parts=0, linearizable=True)
+                    yield from client_call(app, Client.get, self._step_log.context.id, parts=0, linearizable=True)
         yield from self._check_sources(waits)
         self._last_scan_ms = self._step_log.now_ms
         if is_linearizable:
@@ -406,7 +406,7 @@ def _find_unfinished(sources: Iterable[Source]) -> Effects[set[Source]]:
             by_app.setdefault(id(source.app), []).append(source)
     unfinished: set[Source] = set()
     for tasks in by_app.values():
-        states = yield client_call(tasks[0].app, Client.states, [task.id for task in tasks])
+        states = yield from client_call(tasks[0].app, Client.states, [task.id for task in tasks])
         unfinished.update(
             task for task, state in zip(tasks, states, strict=True) if state and state not in FINAL_STATE_NAMES
         )

@@ -8,7 +8,7 @@ from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import ResultDecoder, TaskHandle, outcome_error, remote_error
 from tq.app.interfaces import AppInterface
 from tq.app.serialization.list_types import runtime_result_hint
-from tq.client.models import Page, Submitted, TaskInfo
+from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.groups import GroupInfo
 from tq.client.sync_client import Client
 from tq.errors import (
@@ -133,14 +133,14 @@ class WorkflowHandle(TaskHandle[R]):
         # A group's handle from ``app.group(id)`` has no chain, so the group itself is retried.
         for step in self.steps or [self]:
             try:
-                yield client_call(self.app, Client.retry, step.id, delay=0 if is_retried else delay)
+                yield from client_call(self.app, Client.retry, step.id, delay=0 if is_retried else delay)
                 is_retried = True
             # The step has completed, or retrying an earlier step has already revived it.
             except (InvalidState, NotFound) as error:
                 last_error = error
         if last_error is not None and not is_retried:
             raise last_error
-        info: TaskInfo = yield client_call(self.app, Client.get, self.id)
+        info = yield from client_call(self.app, Client.get, self.id)
         return info.state
 
     def result(self, timeout: float | None = None) -> R:
@@ -180,7 +180,7 @@ class WorkflowHandle(TaskHandle[R]):
         This generator yields its client calls, so that both blocking and async callers can perform them.
         """
         self._raise_if_rejected()
-        info = yield client_call(self.app, Client.wait, self.id, timeout)
+        info = yield from client_call(self.app, Client.wait, self.id, timeout)
         return (yield from self.result_from(info, timeout))
 
     def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
@@ -200,7 +200,7 @@ class WorkflowHandle(TaskHandle[R]):
         """
         for step in self.steps:
             try:
-                info = yield client_call(self.app, Client.get, step.id)
+                info = yield from client_call(self.app, Client.get, step.id)
             except NotFound:  # The step was purged in the meantime.
                 continue
             if isinstance(step, GroupHandle):
@@ -357,7 +357,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         values: list[Any] = []
         cursor = None
         while True:
-            page: Page = yield client_call(self.app, Client.group_members, group_id, limit=PAGE_SIZE, cursor=cursor)
+            page = yield from client_call(self.app, Client.group_members, group_id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 # ``info.step`` marks a task that is not the last of a member's chain. An ``on_failure`` task ends with
                 # the reason ``UNNEEDED`` if nothing failed.
@@ -369,7 +369,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
                     continue
                 # A debounced task of another group replaced this member, and may still be running.
                 if info.replaced_by is not None:
-                    info = yield client_call(self.app, Client.wait, info.replaced_by, timeout)
+                    info = yield from client_call(self.app, Client.wait, info.replaced_by, timeout)
                 if info.state == "completed":
                     values.append(self._extract_result(info))
                 elif self._failed == "keep":
@@ -390,7 +390,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """
         cursor = None
         while True:
-            page: Page = yield client_call(
+            page = yield from client_call(
                 self.app, Client.group_members, group or self.id, limit=PAGE_SIZE, cursor=cursor
             )
             for info in page.tasks:

@@ -120,7 +120,7 @@ def _cancel_partial_submission(app: AppInterface, nodes: Nodes, ids: Sequence[st
         if nodes[index].role is not Role.MEMBER and not nodes[index].explicit_id
     ]
     try:
-        yield client_call(app, Client.cancel_many, to_cancel)
+        yield from client_call(app, Client.cancel_many, to_cancel)
     except TqError:  # The caller reports the original error.
         return
 
@@ -207,10 +207,10 @@ class _Batch:
 
         def send(specs: list[TaskSpec]) -> Effects[list[Submitted]]:
             if not self.groups:
-                outcomes: list[Submitted] = yield client_call(app, Client.submit_many, specs, atomic=True)
+                outcomes = yield from client_call(app, Client.submit_many, specs, atomic=True)
                 return outcomes
             groups = [self._group_spec(index) for index in self.groups]
-            response = yield client_call(app, Client.submit_groups, specs, groups, by=submitting_task)
+            response = yield from client_call(app, Client.submit_groups, specs, groups, by=submitting_task)
             return [*response.tasks, *response.groups]
 
         calls = [self._shared_call(index) for index in self.specs]

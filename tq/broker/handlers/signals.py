@@ -16,6 +16,7 @@ from tq.broker.core.deferred_replies import make_responder, run_or_send_error
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
 from tq.broker.core.requester import Requester
+from tq.broker.handlers.parent_task import can_retain_for
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.model.task_spec import Spec
@@ -66,7 +67,10 @@ class SignalHandlers:
             facts = {"signal": message.name, "to": address.hex() if isinstance(address, bytes) else address}
             self._auditor.record(requester, "tasks.signal", facts, proceed=lambda: None)
         operation = queue_filter.scope_operation_id(requester, message.operation)
-        command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
+        fields = operation, to, message.name, message.content_type, message.data, queue
+        command = commands.Signal(*fields)
+        if message.parent is not None and can_retain_for(self._replica, requester, message.parent):
+            command = commands.SignalFromTask(*fields, message.parent)
 
         def reply(result: Any, index: int) -> m.Message:
             # The result starts with the ID of the task that received the signal.

@@ -20,6 +20,7 @@ from tq.broker.core.histogram import Histogram
 from tq.broker.core.request_limits import check_batch_bytes, check_range, check_value_count, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.handlers.bulk_jobs import JobHandlers, job_to_array
+from tq.broker.handlers.parent_task import can_retain_for
 from tq.broker.handlers.sliced_requests import propose_in_slices
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
@@ -115,7 +116,9 @@ class WriteHandlers:
 
         if groups:
             submitting_task = message.by  # A running task that adds members to its own group, or None.
-            command = self._with_queue_check(requester, commands.SubmitGroups(specs, groups, submitting_task))
+            command = self._choose_variant(
+                requester, message.parent, commands.SubmitGroups(specs, groups, submitting_task)
+            )
             # Each group ends with two lists of IDs: its members, and the intermediate tasks (steps) of their chains.
             size += sum([GROUP_BYTES + limits.ID_BYTES * (len(members) + len(steps)) for *_, members, steps in groups])
             self._leadership.propose(
@@ -124,17 +127,17 @@ class WriteHandlers:
             return
         # For an API key that is restricted to some queues, the command may have to check them again when it is applied.
         self._leadership.propose(
-            self._with_queue_check(requester, commands.Submit(specs, message.atomic)),
+            self._choose_variant(requester, message.parent, commands.Submit(specs, message.atomic)),
             len(specs),
             size,
             make_responder(requester, rid, reply),
         )
         self._leadership.claims.upcoming.queued.append(specs)
 
-    def _with_queue_check(
-        self, requester: Requester, command: commands.Submit | commands.SubmitGroups
+    def _choose_variant(
+        self, requester: Requester, parent: bytes | None, command: commands.Submit | commands.SubmitGroups
     ) -> commands.Command:
-        """Return a variant of a submission that checks the API key's allowed queues again when it is applied.
+        """Return a variant of a submission that names its parent, or checks the API key's queues again when applied.
 
         A submitted task can turn out to be a duplicate of a task in a forbidden queue, to which its dependents or group
         would then refer. That is known only when the command is applied.
@@ -143,11 +146,15 @@ class WriteHandlers:
         too old to read the variant.
         """
         scope, has_groups = requester.principal.queues, isinstance(command, commands.SubmitGroups)
-        if (
-            scope.is_unrestricted
-            or not scoped_submit.is_needed(command.specs, has_groups=has_groups, has_manifests=self._may_have_manifests)
-            or self._format_error(commands.SubmitScoped.SINCE) is not None
-        ):
+        needs_check = not scope.is_unrestricted and scoped_submit.is_needed(
+            command.specs, has_groups=has_groups, has_manifests=self._may_have_manifests
+        )
+        if parent is not None and can_retain_for(self._replica, requester, parent):
+            patterns = list(scope.patterns) if needs_check else []
+            if isinstance(command, commands.SubmitGroups):
+                return commands.SubmitChildren(command.specs, True, patterns, command.groups, command.by, parent)
+            return commands.SubmitChildren(command.specs, command.atomic, patterns, parent=parent)
+        if not needs_check or self._format_error(commands.SubmitScoped.SINCE) is not None:
             return command
         if isinstance(command, commands.SubmitGroups):
             # A submission with groups is always atomic. ``by`` is the running task that makes it, if any.
@@ -197,7 +204,7 @@ class WriteHandlers:
         if accepted:
             respond = make_responder(requester, message.rid, reply)
             self._leadership.propose(
-                self._with_queue_check(requester, commands.Submit(accepted, False)),
+                self._choose_variant(requester, message.parent, commands.Submit(accepted, False)),
                 len(accepted),
                 sum(map(len, accepted)),
                 respond,

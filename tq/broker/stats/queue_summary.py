@@ -22,6 +22,7 @@ from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
+from tq.statemachine.limits.gates import Gates
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 from tq.system import Clock
@@ -176,7 +177,8 @@ class QueueSummaryCache:
         for page in queries.queue_pages(self._applier.txn, 0, queues):
             for queue, counts in page:
                 pending = count_in_state(counts, "pending")
-                blocked = self._blocked.measure(self._applier.txn, queue, pending, self._log_time.now_ms())
+                gates = self._applier.machine.gates(self._log_time.now_ms())
+                blocked = self._blocked.measure(self._applier.txn, queue, pending, gates)
                 row = cast(QueueView, {**blocked, **counts})  # In this order, the age remains the last field.
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)
@@ -205,9 +207,10 @@ class BlockedTasks:
         self.limited_queues: set[int] = set()
         self._searches: dict[int, _Search] = {}
 
-    def measure(self, txn: ReadTxn, queue: int, pending: int, now_ms: int) -> BlockedView:
+    def measure(self, txn: ReadTxn, queue: int, pending: int, gates: Gates) -> BlockedView:
         """Return the fields about blocked tasks for a queue's row, which shows ``pending`` tasks."""
-        blocked = count_blocked(txn, queue, now_ms) if pending else None
+        now_ms = gates.now_ms
+        blocked = count_blocked(txn, queue, gates) if pending else None
         if blocked is None or not blocked.is_limited:
             self.forget(queue)
             return {}

@@ -17,6 +17,7 @@ from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Page, Submitted, state_name
 from tq.client.operations.session import HeldTask, id_and_fence
 from tq.client.operations.submits import SubmitOperations, check_spec, decode_submit_reply, not_done, raise_if_rejected
+from tq.client.parent_task import with_parent
 from tq.client.specs import TaskSpec
 from tq.client.validation import check_integer, check_list, check_text, duration_ms
 from tq.errors import InvalidRequest, PayloadTooLarge
@@ -206,7 +207,7 @@ class GroupOperations(SubmitOperations):
             reply = expect_reply(
                 (
                     yield SendRequest(
-                        lambda rid: m.SubmitTask(rid, encoded_specs, True, rows, running_task),
+                        with_parent(lambda rid: m.SubmitTask(rid, encoded_specs, True, rows, running_task)),
                         self.deadline_ms(timeout),
                     )
                 ),

@@ -11,6 +11,7 @@ from tq.client.effects import Operation
 from tq.client.ids import KeyedIdGenerator, TaskId, to_bytes, to_text
 from tq.client.operations.base import BaseOperations
 from tq.client.operations.outbox import current_outbox
+from tq.client.parent_task import with_parent
 from tq.client.specs import encode
 from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec, Unique
 from tq.client.validation import as_bytes, check_text
@@ -97,7 +98,9 @@ class SignalOperations(BaseOperations):
             operation = keyed_ids.take(1)[0].to_bytes(limits.ID_BYTES, "big")
         receiver = self._encode_receiver(to)
         reply = yield from self.request(
-            lambda rid: m.Signal(rid, operation, receiver, name, content_type, data), m.SignalReply, timeout
+            with_parent(lambda rid: m.Signal(rid, operation, receiver, name, content_type, data)),
+            m.SignalReply,
+            timeout,
         )
         # Without an idempotency key, a duplicate can only be this call's own resend after a lost connection. The signal
         # therefore counts as new.

@@ -15,6 +15,7 @@ from tq.client.middleware import MiddlewareChain
 from tq.client.models import Submitted
 from tq.client.name_hints import SUBMIT_HINTS, check_names
 from tq.client.operations.base import BaseOperations
+from tq.client.parent_task import with_parent
 from tq.client.specs import TaskFields, TaskSpec, encode
 from tq.client.validation import check_list
 from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
@@ -153,7 +154,9 @@ class SubmitOperations(BaseOperations):
             and len(encoded_specs) <= limits.BATCH_TASKS_MAX
             and sum(map(len, encoded_specs)) <= limits.BATCH_BYTES_MAX
         ):
-            reply = yield SendRequest(lambda rid: m.SubmitTask(rid, encoded_specs), self.deadline_ms(timeout))
+            reply = yield SendRequest(
+                with_parent(lambda rid: m.SubmitTask(rid, encoded_specs)), self.deadline_ms(timeout)
+            )
             outcomes = decode_submit_reply(reply, ids)
         else:
             outcomes = yield from self._submit_batches(ids, encoded_specs, rejections, timeout)
@@ -206,7 +209,9 @@ class SubmitOperations(BaseOperations):
             # The valid tasks get the outcome `not_done`, because they were not sent.
             return [rejections.get(position) or not_done(task_id) for position, task_id in enumerate(ids)]
         # True is the request's `atomic` flag.
-        reply = yield SendRequest(lambda rid: m.SubmitTask(rid, encoded_specs, True), self.deadline_ms(timeout))
+        reply = yield SendRequest(
+            with_parent(lambda rid: m.SubmitTask(rid, encoded_specs, True)), self.deadline_ms(timeout)
+        )
         return decode_submit_reply(reply, ids)
 
     def _submit_batches(
@@ -218,7 +223,7 @@ class SubmitOperations(BaseOperations):
         for positions in _split_batches(encoded_specs):
             batch = [encoded_specs[position] for position in positions]
             # Send the request without waiting for its reply. At the limit on open requests, wait for the oldest one.
-            call = yield StartRequest(bind_request(batch, m.SubmitTask), self.deadline_ms(timeout))
+            call = yield StartRequest(with_parent(bind_request(batch, m.SubmitTask)), self.deadline_ms(timeout))
             in_flight.append((call, positions))
             if len(in_flight) == BATCHES_IN_FLIGHT_MAX:
                 yield from self._collect_batch(*in_flight.popleft(), ids, results)

@@ -52,6 +52,8 @@ class Housekeeper(Actor):
         parent = TASK._replace(id=new_id(), unique=("chore", UNIQUE_RUNNING))
         child = TASK._replace(id=new_id(), depends_on=((parent.id, ON_SUCCESS),))
         yield m.SubmitTask, [encode(parent), encode(child)]
+        yield m.SubmitTask, [encode(child)], False, None, None, parent.id
+        yield m.Signal, new_id(), child.id, "chore", "", b"", parent.id
         yield m.ChangeNotes, [[int(NoteAction.SET), "chore", b"", 100]]
         yield m.SetCron, new_id(), "chore", "set", {"plan": PLAN}
         for change in ("pause", "resume", "run"):

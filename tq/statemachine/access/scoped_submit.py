@@ -47,8 +47,9 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     holder and reports the actual problem.
     """
     scope = QueueScope(tuple(command.queues))
-    filled = list(map(ctx.manifests.preview, command.specs))
-    for submitted, task in zip(_parse_valid(command.specs), _parse_valid(filled), strict=True):
+    checked = command.specs if command.queues else []
+    filled = list(map(ctx.manifests.preview, checked))
+    for submitted, task in zip(_parse_valid(checked), _parse_valid(filled), strict=True):
         if ctx.state_format >= MANIFESTS_FORMAT and submitted.queue == DEFAULT_QUEUE and task.queue not in scope:
             return Backpressure("a deploy has just changed the queue of one of these tasks. Try again", retry_after=0)
         holder = queries.unique_holder(ctx.txn, task, ctx.time_ms)

@@ -21,16 +21,15 @@ from tq.model.enums import State
 from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers.find import check_queue
 from tq.statemachine.limits import key_limit_record, queue_capacity
-from tq.statemachine.limits.definitions import read_definitions
-from tq.statemachine.limits.gated_lanes import GatedLane, read_lanes
+from tq.statemachine.limits.gated_lanes import GatedLane
+from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.key_limit_record import KeyLimit
-from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
+from tq.statemachine.limits.named_limit import NamedLimit
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import KeyLimitIds
-from tq.statemachine.views.limit_views import lane_capacities
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -59,9 +58,9 @@ class _Head(NamedTuple):
     limit_ids: KeyLimitIds
 
 
-def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
-    """Count a queue's blocked tasks."""
-    settings = queue_settings.read(txn, queue)
+def count_blocked(txn: ReadTxn, queue: int, gates: Gates) -> Blocked:
+    """Count a queue's blocked tasks at the time of ``gates``."""
+    settings, now_ms = queue_settings.read(txn, queue), gates.now_ms
     queue_prefix, pending = keys.U32.pack(queue), _count_state(txn, queue, State.PENDING)
     capacity = check_queue(txn, queue, settings, now_ms)
     if not isinstance(capacity, int):
@@ -71,8 +70,8 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
         free_slots = queue_capacity.UNLIMITED if settings.concurrency is None else settings.concurrency - running
         capacity = min(max(capacity, running), free_slots)
     claimable = sum([keys.unpack_u64(count) for _key, count in scan(txn, Table.COUNTS, keys.ready_counts(queue))])
-    gated = [lane for lane in read_lanes(txn) if lane.queue == queue]
-    capacities = lane_capacities(txn, now_ms) if gated else {}
+    gated = gates.lanes_in(queue)
+    capacities = {lane.number: gates.capacity(lane) for lane in gated}
     claimable_by_lane = {
         lane.number: keys.unpack_u64(txn.get(Table.COUNTS, keys.count_ready(queue, lane.number))) for lane in gated
     }
@@ -81,14 +80,14 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
     lines: list[bytes] = []
     # Sampling is the expensive part, and keyed limits make no difference in a closed lane.
     if in_closed_lanes < claimable < pending:
-        ready_by_lane, lines = _count_startable(txn, _sample_heads(txn, queue_prefix), settings, running, now_ms)
+        ready_by_lane, lines = _count_startable(txn, _sample_heads(txn, queue_prefix), settings, running, gates)
     ready = claimable + ready_by_lane.total()
     taken: Counter[tuple[str, ...]] = Counter()  # Lanes with the same shared limits share their capacity.
     for lane in gated:
         in_lane = ready_by_lane[lane.number] + claimable_by_lane[lane.number]
         allowed = capacities[lane.number]
         if allowed:
-            allowed = max(0, max(allowed, _running_at_rates(txn, lane, now_ms)) - taken[lane.shared])
+            allowed = max(0, max(allowed, _running_at_rates(lane, gates)) - taken[lane.shared])
         taken[lane.shared] += min(allowed, in_lane)
         if allowed < in_lane:
             ready -= in_lane - allowed
@@ -100,11 +99,10 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
     return Blocked(pending - ready, lines, is_limited)
 
 
-def _running_at_rates(txn: ReadTxn, lane: GatedLane, now_ms: int) -> int:
+def _running_at_rates(lane: GatedLane, gates: Gates) -> int:
     """Return how many tasks a lane's open shared limits count as allowing."""
-    definitions = read_definitions(txn)
-    limits = [read_named_limit(txn, id, definitions) for id in lane.shared_ids]
-    return min([_named_capacity(limit, limit.running, now_ms) for limit in limits], default=0)
+    limits = map(gates.limit, lane.shared_ids)
+    return min([_named_capacity(limit, limit.running, gates.now_ms) for limit in limits], default=0)
 
 
 def _named_capacity(limit: NamedLimit, running: int, now_ms: int) -> int:
@@ -125,7 +123,7 @@ def _sample_heads(txn: ReadTxn, prefix: bytes) -> list[_Head]:
 
 
 def _count_startable(
-    txn: ReadTxn, heads: list[_Head], settings: QueueSettings, running: int, now_ms: int
+    txn: ReadTxn, heads: list[_Head], settings: QueueSettings, running: int, gates: Gates
 ) -> tuple[Counter[int], list[bytes]]:
     """Apply the keyed limits of these claimable heads.
 
@@ -133,8 +131,7 @@ def _count_startable(
     """
     head_counts = Counter([id for head in heads for id in head.limit_ids.counted_ids])
     named_ids = {id for head in heads for id in head.limit_ids.named}
-    definitions = read_definitions(txn) if named_ids else {}
-    named = {id: read_named_limit(txn, id, definitions) for id in named_ids}
+    named, now_ms = {id: gates.limit(id) for id in named_ids}, gates.now_ms
     limits = {id: key_limit_record.read_limit(txn, id, settings) for id in head_counts if id not in named}
     running_per_rate = running // max(1, sum([limit.is_rate for limit in limits.values()]))
     capacity = {id: _key_capacity(limit, running_per_rate, now_ms) for id, limit in limits.items()}

@@ -13,7 +13,9 @@ from tq.model.task_spec import format_of
 from tq.model.value_record import find_write
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+from tq.statemachine.commands.tasks import SubmitScoped
 from tq.statemachine.log_formats import (
+    CHILD_RETENTION_FORMAT,
     DURABLE_FORMAT,
     LIMITS_FORMAT,
     SIGNALS_FORMAT,
@@ -103,6 +105,25 @@ class Signal(Command):
         if isinstance(self.to, bytes) and len(self.to) != limits.ID_BYTES:
             return max(format_of([self.to]), self.SINCE)
         return self.SINCE
+
+
+@attrs.frozen
+class SubmitChildren(SubmitScoped):
+    """A submission by the durable task ``parent``, which retains what is accepted (``durable/children.py``)."""
+
+    OP = Op.SUBMIT_CHILDREN
+    SINCE = CHILD_RETENTION_FORMAT
+    preferred_format = CHILD_RETENTION_FORMAT
+    parent: f.Id = bytes(limits.ID_BYTES)
+
+
+@attrs.frozen
+class SignalFromTask(Signal):
+    """A signal from the durable task ``parent``, which retains the receiver (``durable/children.py``)."""
+
+    OP = Op.SIGNAL_FROM_TASK
+    SINCE = CHILD_RETENTION_FORMAT
+    parent: f.Id = bytes(limits.ID_BYTES)
 
 
 @attrs.frozen

@@ -30,7 +30,7 @@ from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import record_ids
+from tq.statemachine.durable import cancelled_children, record_ids
 from tq.statemachine.log_formats import (
     REFERENCES_FORMAT,
     RUN_REFERENCES_FORMAT,
@@ -94,7 +94,19 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     # Older log formats store no such rows, and their entries must still produce the same state.
     if ctx.state_format < REFERENCES_FORMAT:
         return
-    for id in record_ids.read_ids(record, ctx.state_format):
+    _add_all(ctx, task_id, record_ids.read_ids(record, ctx.state_format))
+
+
+def add_submitted(ctx: ApplyContext, task_id: bytes, ids: list[bytes]) -> None:
+    """Add references to the items that a task has just submitted, and will record next."""
+    if ids and ctx.txn.get(Table.TASKS, task_id) is not None:
+        # The flag excludes the task from bulk purges, which would leave the references behind.
+        _mark_referenced(ctx, task_id, task_id)
+        _add_all(ctx, task_id, ids)
+
+
+def _add_all(ctx: ApplyContext, task_id: bytes, ids: list[bytes]) -> None:
+    for id in ids:
         # Skip the task itself, and items that do not exist.
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
@@ -233,6 +245,7 @@ def delete(ctx: ApplyContext, task: Task) -> None:
         _delete_rows(ctx, task.id, None)
     else:
         ctx.txn.delete_many(Table.KEYS, [keys.current_run(task.id), keys.sweep(task.id)])
+        cancelled_children.delete(ctx, task)
         delete_slice(ctx, task.id)
 
 

@@ -95,6 +95,10 @@ class Gates:
             return 0
         return min([self.limit(id).capacity(self.now_ms) for id in lane.shared_ids], default=UNLIMITED)
 
+    def lanes_in(self, queue: int) -> list[GatedLane]:
+        """Return the queue's gated lanes in the order of their numbers."""
+        return [lane for _number, lane in sorted(self._index.lanes.by_queue.get(queue, {}).items())]
+
     def open_lanes(
         self, queues: Iterable[int], bases: Container[int], *, has_head_starts: bool = True
     ) -> Iterator[GatedLane]:

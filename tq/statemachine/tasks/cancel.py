@@ -5,8 +5,8 @@ the grace period to stop.
 
 Cancelling a task that has delegated also cancels its delegates and their dependencies, provided that they were
 submitted since the attempt began and nothing else waits for them. The same applies to the children of a suspended
-durable task. This work is queued as ``[ABANDON, ids, b"", since_ms, grace_ms]`` and done in slices. Group members are
-cancelled with their group.
+durable task. This work is queued as ``[ABANDON, ids, parent, since_ms, grace_ms]`` and done in slices. Group members
+are cancelled with their group.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from tq.model.enums import FINAL_STATES, EventKind, State
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Cancel, Timer
-from tq.statemachine.durable import pause_record, suspension_record, undo
+from tq.statemachine.durable import cancelled_children, pause_record, suspension_record, undo
+from tq.statemachine.log_formats import CHILD_RETRIES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.task import Event, Task
@@ -94,23 +95,27 @@ def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], g
     A child is later cancelled only if nothing else waits for it, and if it is not older than the durable task. The
     cutoff is the task's creation time, because any of its runs may have submitted the child.
     """
+    is_listed = ctx.state_format >= CHILD_RETRIES_FORMAT and task.flags & t.HAS_CHECKPOINT_OR_STEPS
     # Split the IDs, so that each queued item has a limited size.
     for start in range(0, len(ids), limits.AWAITED_MAX):
         chunk = b"".join(ids[start : start + limits.AWAITED_MAX])
-        _queue_orphan_check(ctx, chunk, task.created_ms, grace_ms)
+        _queue_orphan_check(ctx, chunk, task.created_ms, grace_ms, task.id if is_listed else b"")
 
 
-def _queue_orphan_check(ctx: ApplyContext, packed_ids: bytes, since_ms: int, grace_ms: int) -> None:
+def _queue_orphan_check(
+    ctx: ApplyContext, packed_ids: bytes, since_ms: int, grace_ms: int, parent: bytes = b""
+) -> None:
     """Queue a later call of ``cancel_if_orphaned`` for each of the concatenated task or group IDs."""
-    # ABANDON is the action that makes these calls. The empty field is a resume position, which group actions use.
-    group.queue_work(ctx, [group.ABANDON, packed_ids, b"", since_ms, grace_ms])
+    group.queue_work(ctx, [group.ABANDON, packed_ids, parent, since_ms, grace_ms])
 
 
-def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: int) -> None:
+def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: int, parent: bytes) -> None:
     """Cancel a task or group that an ending task was waiting for, and queue the same check for its dependencies.
 
     The item is left alone if it has finished, belongs to a group, or is still awaited by something else. It is also
     left alone if it was submitted before ``since_ms``, because the ending task then cannot have created it.
+
+    ``parent`` is the durable task whose retry will restart the item, or empty.
     """
     txn = ctx.txn
     task = load(ctx, id)
@@ -119,6 +124,10 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
         return
     if dependency_edges.is_awaited(txn, id):
         return
+    if parent and (raw_parent := txn.get(Table.TASKS, parent)) is not None:
+        if t.state_of(raw_parent) not in FINAL_STATES:  # The parent has already been retried.
+            return
+        cancelled_children.add(ctx, parent, id)
     if task is None:
         group.cancel(ctx, item, grace_ms)  # type: ignore[arg-type]  # The item is a group.
         return
@@ -130,7 +139,7 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
         and inputs.read_delegate(txn, id) is None
     ):
         for dependency, _condition in dependency_edges.unresolved_edges(txn, task):
-            _queue_orphan_check(ctx, dependency, since_ms, grace_ms)
+            _queue_orphan_check(ctx, dependency, since_ms, grace_ms, parent)
     cancel_task(ctx, task, grace_ms)
 
 

@@ -15,18 +15,31 @@ from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, Purge, Retry, RetryAlone, Timer
-from tq.statemachine.durable import references, undo
+from tq.statemachine.durable import cancelled_children, references, undo
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import PARENT_RETRIED, emit, enqueue, load, notify_children, read_spec
+from tq.statemachine.tasks.transitions import (
+    PARENT_RETRIED,
+    emit,
+    enqueue,
+    load,
+    notify_children,
+    read_spec,
+    save,
+    start_time_limits,
+    to_pending,
+    to_scheduled,
+)
 from tq.statemachine.workflows import delegation, dependencies, dependency_edges, group, inputs
 from tq.store import keys
 from tq.store.tables import Table
 
 RETRYABLE: Final = (State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
+STOPPING_CHILD_POLL_MS: Final = 250
+_NEXT_ENTRY_MS: Final = 1
 
 
 def retry(ctx: ApplyContext, command: Retry) -> object:
@@ -81,7 +94,15 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
                 spec.expires_in_ms if task.effective_options is None else task.effective_options.expires_in_ms or None
             )
             due = ctx.time_ms + delay_ms
-            enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
+            children = cancelled_children.read_slice(ctx, task)
+            if len(children) == cancelled_children.SLICE_ROWS or any(
+                child.is_stopping or child.is_cancelled for child in children
+            ):
+                start_time_limits(ctx, task, expires_in_ms, spec.deadline_ms)
+                to_scheduled(ctx, task, Event.RETRY, due)  # ``on_due`` restarts the children.
+            else:
+                cancelled_children.delete(ctx, task)
+                enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
     # Reopen the promises of a durable task that were closed when it ended.
     if task.flags & references.OWNER_FLAGS:
         for promise in references.take_closed_promises(ctx, task):
@@ -91,6 +112,35 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
             notify_children(ctx, task, PARENT_RETRIED)
     elif task.member is not None:
         group.mark_retried_alone(ctx, task.member)
+
+
+def on_due(ctx: ApplyContext, task: Task) -> None:
+    """Make a scheduled task pending, once the children that were cancelled with it have been restarted."""
+    delay_ms = _restart_children(ctx, task)
+    if delay_ms is None:
+        to_pending(ctx, task, Event.DUE)
+        return
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
+    task.due_ms = ctx.time_ms + delay_ms
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id), b"")
+    save(ctx, task)
+
+
+def _restart_children(ctx: ApplyContext, task: Task) -> int | None:
+    """Retry some of the task's cancelled children. Return the delay before continuing, or None if none are left."""
+    children = cancelled_children.read_slice(ctx, task)
+    for child in children:
+        if child.is_stopping:
+            return STOPPING_CHILD_POLL_MS
+        if ctx.is_read_budget_spent:
+            return _NEXT_ENTRY_MS
+        ctx.txn.delete(Table.KEYS, child.key)
+        if child.is_cancelled:
+            # A child that cannot be retried, for example after its compensation, fails the parent's wait.
+            _retry_one(ctx, child.id, 0)
+            if ctx.txn.get(Table.TASKS, child.id) is None:  # A group is reopened only at the end of the entry.
+                return _NEXT_ENTRY_MS
+    return _NEXT_ENTRY_MS if len(children) == cancelled_children.SLICE_ROWS else None
 
 
 # ---- Idempotent operations ----

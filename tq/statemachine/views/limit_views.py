@@ -64,13 +64,6 @@ def find_obstacle(txn: ReadTxn, task: Task, now_ms: int) -> Obstacle | None:
     return Obstacle(use, limit.value, known_start_ms, limit.paused_until_ms > now_ms, is_outranked, limit.running, step)
 
 
-def lane_capacities(txn: ReadTxn, now_ms: int) -> dict[int, int]:
-    """Estimate how many tasks the shared limits of each gated lane allow to start, by lane number."""
-    index = _load_index(txn)
-    gates = Gates(txn, index, now_ms)
-    return {number: gates.capacity(lane) for number, lane in index.lanes.by_number.items()}
-
-
 def list_limits(txn: ReadTxn, now_ms: int) -> list[LimitView]:
     """Return the limits that are defined or that pending tasks need, sorted by name and without their keys."""
     index = _load_index(txn)

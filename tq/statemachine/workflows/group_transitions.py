@@ -274,10 +274,10 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
         cost = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
         return budget if ctx.is_read_budget_spent else cost
     if action == group.ABANDON:
-        since_ms, grace_ms = until, argument
+        parent, since_ms, grace_ms = after, until, argument
         ids = [id[offset : offset + limits.ID_BYTES] for offset in range(0, len(id), limits.ID_BYTES)][:max_count]
         for orphan in ids:
-            cancel.cancel_if_orphaned(ctx, orphan, since_ms, grace_ms)
+            cancel.cancel_if_orphaned(ctx, orphan, since_ms, grace_ms, parent)
         # The remaining IDs stay first in the queue, so that they are cancelled before a compensation can wait for them.
         if rest := id[len(ids) * limits.ID_BYTES :]:
             txn.put(Table.KEYS, key, cbor.dumps([action, rest, after, until, argument]))

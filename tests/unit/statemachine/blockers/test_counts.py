@@ -21,11 +21,13 @@ def d():
 
 
 def blocked(d):
-    return count_blocked(d.txn, 0, d.now_ms).tasks
+    return count_blocked(d.txn, 0, d.machine.gates(d.now_ms)).tasks
 
 
 def oldest(d, search=None, keys_max=10):
-    return (search or OldestBlocked(0)).search(d.txn, count_blocked(d.txn, 0, d.now_ms).lines, keys_max)
+    return (search or OldestBlocked(0)).search(
+        d.txn, count_blocked(d.txn, 0, d.machine.gates(d.now_ms)).lines, keys_max
+    )
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -92,7 +94,7 @@ def test_reads_do_not_grow_with_the_number_of_keys():
             d.submit(*range(3 * n, 3 * n + 3), concurrency_key=(f"k{n}", 1))
         d.claim(key_count // 2)
         txn = CountingTxn(d.txn)
-        OldestBlocked(0).search(txn, count_blocked(txn, 0, d.now_ms).lines, 10)
+        OldestBlocked(0).search(txn, count_blocked(txn, 0, d.machine.gates(d.now_ms)).lines, 10)
         return txn.reads
 
     assert reads(400) == reads(100)
@@ -107,7 +109,7 @@ def test_keys_behind_a_closed_shared_limit_are_not_read():
         assert d.start() == [0]
         assert (blocked(d), oldest(d, keys_max=key_count).since_ms) == (2 * key_count - 1, START_MS)
         txn = CountingTxn(d.txn)
-        count_blocked(txn, 0, d.now_ms)
+        count_blocked(txn, 0, d.machine.gates(d.now_ms))
         return txn.reads
 
     assert reads(20) == reads(2)
@@ -121,5 +123,19 @@ def test_search_finds_the_tasks_of_its_own_queue_that_a_key_of_a_named_limit_blo
     assert d.start() == [0]
     for name, n in [("a", 2), ("b", 1)]:
         queue = d.machine.queue_number(name)
-        lines = count_blocked(d.txn, queue, d.now_ms).lines
+        lines = count_blocked(d.txn, queue, d.machine.gates(d.now_ms)).lines
         assert OldestBlocked(queue).search(d.txn, lines, 10) == (START_MS + n, id_of(n))
+
+
+def test_reads_do_not_grow_with_the_number_of_other_limited_queues():
+    def reads(queue_count):
+        d = LimitDriver(api=("concurrency", "1"))
+        d.add([0, 1], use("api"))
+        for n in range(queue_count):
+            d.add([2 + n], use("api"), queue=f"tenant{n}")
+        assert d.start() == [0]
+        txn = CountingTxn(d.txn)
+        assert count_blocked(txn, 0, d.machine.gates(d.now_ms)).tasks == 1
+        return txn.reads
+
+    assert reads(50) == reads(2)

@@ -1,0 +1,66 @@
+"""The list of the children that were cancelled because their durable task ended. A retry of that task restarts them.
+
+A dependency is cancelled only after all of its dependents, so the list is restarted from its end.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from tq.model.enums import FINAL_STATES, State
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import CHILD_RETRIES_FORMAT
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import group
+from tq.store import keys
+from tq.store.tables import Table
+
+SLICE_ROWS: Final = 100
+
+
+class CancelledChild(NamedTuple):
+    """A listed task or group. If it is neither stopping nor cancelled, it has finished, was retried or was purged."""
+
+    key: bytes
+    id: bytes
+    is_stopping: bool
+    is_cancelled: bool
+
+
+def add(ctx: ApplyContext, parent: bytes, child: bytes) -> None:
+    txn, prefix = ctx.txn, keys.cancelled_children(parent)
+    # ``references.py`` reopens the promises that the parent owns.
+    if txn.get(Table.KEYS, keys.owned_promise(parent, child)) is None:
+        last = txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
+        number = keys.unpack_u64(last[0][0].removeprefix(prefix)) + 1 if last else 0
+        txn.put(Table.KEYS, prefix + keys.pack_u64(number), child)
+
+
+def read_slice(ctx: ApplyContext, parent: Task) -> list[CancelledChild]:
+    """Return the next children to restart."""
+    if not _may_have_list(ctx, parent):
+        return []
+    prefix = keys.cancelled_children(parent.id)
+    rows = ctx.txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), SLICE_ROWS)
+    return [_describe(ctx, key, id) for key, id in rows]
+
+
+def delete(ctx: ApplyContext, parent: Task) -> None:
+    if _may_have_list(ctx, parent):
+        rows = scan(ctx.txn, Table.KEYS, keys.cancelled_children(parent.id))
+        ctx.txn.delete_many(Table.KEYS, [key for key, _id in rows])
+
+
+def _may_have_list(ctx: ApplyContext, parent: Task) -> bool:
+    return ctx.state_format >= CHILD_RETRIES_FORMAT and bool(parent.flags & t.HAS_CHECKPOINT_OR_STEPS)
+
+
+def _describe(ctx: ApplyContext, key: bytes, id: bytes) -> CancelledChild:
+    raw = ctx.txn.get(Table.TASKS, id)
+    item = group.load(ctx, id) if raw is None else t.unpack(id, raw)
+    if item is None:
+        return CancelledChild(key, id, is_stopping=False, is_cancelled=False)
+    was_asked = item.is_cancelling if isinstance(item, Task) else item.is_cancelled
+    return CancelledChild(key, id, was_asked and item.state not in FINAL_STATES, item.state is State.CANCELLED)

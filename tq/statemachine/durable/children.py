@@ -1,0 +1,50 @@
+"""The commands with which a durable task submits tasks and sends signals.
+
+The worker records a submission in the step history only afterwards, and can die in between. These commands therefore
+add the references (``references.py``) in the entry that accepts the submission. The parent is not part of a task's
+content, so repeating a submission with or without a parent is not a conflict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from tq.errors import TqError
+from tq.model.task_spec import parse_each
+from tq.statemachine.access.scoped_submit import submit_scoped
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import SignalFromTask, SubmitChildren
+from tq.statemachine.durable import references, signals
+
+
+def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
+    response: Any = submit_scoped(ctx, command)
+    if not isinstance(response, TqError):
+        task_items, group_items = response if command.groups else (response, [])
+        references.add_submitted(ctx, command.parent, list(_outermost_ids(command, [*task_items, *group_items])))
+    return response
+
+
+def signal_from_task(ctx: ApplyContext, command: SignalFromTask) -> object:
+    response: Any = signals.send_signal(ctx, command)
+    if not isinstance(response, TqError):
+        receiver, _is_new, _has_started = response
+        references.add_submitted(ctx, command.parent, [receiver])
+    return response
+
+
+def _outermost_ids(command: SubmitChildren, items: list[Any]) -> Iterator[bytes]:
+    """Yield the accepted tasks and new groups, except those that a group or a dependent already retains.
+
+    For a duplicate, this is the existing task.
+    """
+    specs = [None if isinstance(spec, TqError) else spec for spec in parse_each(command.specs)]
+    inner = {id for *_, members, steps in command.groups for id in (*members, *steps)}
+    inner.update([id for spec in specs if spec is not None for id, _condition in spec.depends_on])
+    ids = [None if spec is None else spec.id for spec in specs]
+    ids += [None if name is None else id for id, name, *_ in command.groups]
+    for id, item in zip(ids, items, strict=True):
+        _outcome, _state, existing_id, error = item or (None, None, None, None)
+        if id is not None and id not in inner and error is None:
+            yield existing_id or id
