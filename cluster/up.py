@@ -11,11 +11,13 @@ The nodes are not child processes with pipes, because they would then block or d
 from __future__ import annotations
 
 import argparse
+import errno
 import fcntl
 import http.client
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -123,6 +125,19 @@ class Node(DetachedProcess):
         super().__init__(id, [*TQ_COMMAND, "broker", "--config", config], config, cluster.folder)
         self.spec = cluster.node(id)
 
+    def check_ports(self) -> None:
+        """Raise ClusterError if another program has the node's ports. Its health would be mistaken for the node's."""
+        for address in (self.spec.listen, self.spec.peer_listen, self.spec.metrics_listen):
+            host, _, port = address.rpartition(":")
+            try:
+                socket.create_server((host, int(port))).close()
+            except (OSError, ValueError) as error:  # The broker reports all other errors when it starts.
+                if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
+                    raise ClusterError(
+                        f"cannot start {self.name}: {address} is already in use. Stop `tq dev`, or whichever program "
+                        "listens there, and try again"
+                    ) from None
+
     def role(self) -> str | None:
         """Return "leader", "follower" or "candidate", or None if the node is not serving."""
         connection = http.client.HTTPConnection(self.spec.metrics_listen, timeout=1)
@@ -168,11 +183,13 @@ class Cluster:
         """Start the nodes that are not running, and return them."""
         with self._start_lock():
             running = self.running
+            missing = [node for node in self.nodes if node not in running]
+            for node in missing:
+                node.check_ports()
             if not running:
                 self._prepare(with_proxy)
             elif self.proxy_state.is_enabled and self.proxy.pid is None:
                 raise ClusterError("the proxy between the nodes has exited. Run `make cluster-down` first")
-            missing = [node for node in self.nodes if node not in running]
             for node in missing:
                 node.start()
             return missing

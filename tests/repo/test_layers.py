@@ -42,7 +42,6 @@ BASE = {"limits", "util", "errors", "model"}
 
 LAYERS: dict[str, set[str]] = {
     "limits": set(),
-    "verdicts": {"util"},
     "version": set(),
     "revision": set(),
     "_compat": set(),
@@ -50,6 +49,7 @@ LAYERS: dict[str, set[str]] = {
     "runtime": set(),
     "system": {"portability"},
     "util": {"limits", "portability"},
+    "verdicts": {"util"},
     "errors": {"util"},
     "config": {"limits", "portability", "util", "errors"},
     "model": {"limits", "errors"},
@@ -144,7 +144,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("cli", "broker"): {"tq.broker.run", "tq.broker.doctor", "tq.broker.server.addresses", "tq.broker.offline"},
     ("cli", "worker"): {
         "tq.worker.run", "tq.worker.lifecycle.import_errors",
-        "tq.worker.durable.dry_run", "tq.worker.log",  # for `tq replay`
+        "tq.worker.durable.dry_run", "tq.worker.handlers", "tq.worker.log",  # for `tq replay`
     },
     ("cli", "contrib"): {"tq.contrib.outbox"},
     ("cli", "web"): {"tq.web.server"},
@@ -181,6 +181,9 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.retry_after": {"datetime", "email.utils"},
     "util.time_format": {"datetime"},
     "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
+    "client.notices": {"logging"},
+    "cli.main": {"logging"},
+    "util.app_loading": {"contextvars"},
     "net.dns": {"threading"},
     "config": {"pathlib", "os"},
     "util.atomic_write": {"builtins.open", "os", "shutil", "stat", "tempfile"},

@@ -368,3 +368,18 @@ def test_symlinks_in_paths_are_not_resolved(tmp_path: Path) -> None:
         (tmp_path / "..2026" / name).write_text('[tls]\nclient_cert_file = "node.pem"\nclient_key_file = "node.key"\n')
         (tmp_path / name).symlink_to(f"..data/{name}")
     assert c.load(tmp_path / "n1.toml", {}).config.tls.client_cert_file == str(tmp_path / "node.pem")
+
+
+@pytest.mark.parametrize(
+    ("name", "typed", "expected"),
+    [
+        ("finished_keep_ms", "7d", 604_800_000),
+        ("finished_keep_ms", "1h 30min", 5_400_000),
+        ("finished_keep_bytes", "10GB", 10_000_000_000),
+        ("finished_keep_bytes", "1.5 GiB", 3 << 29),
+    ],
+)
+def test_durations_and_sizes_accept_units(tmp_path, name, typed, expected):
+    (tmp_path / "n1.toml").write_text(f'[retention]\n{name} = "{typed}"')
+    for loaded in (c.load(tmp_path / "n1.toml", {}), c.load(None, {f"TQ_RETENTION__{name.upper()}": typed})):
+        assert getattr(loaded.config.retention, name) == expected

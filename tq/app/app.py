@@ -21,7 +21,7 @@ from tq.app.declarations import describe_task
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
 from tq.app.hooks import FinalState, Finished, Hook, HookInvoker, HookOptions
-from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
+from tq.app.import_paths import CopiedByReference, find_import_path, is_interactive, qualified_name
 from tq.app.interfaces import ClientMethod
 from tq.app.invoke import make_handler
 from tq.app.limit import Limit, LimitRegistry
@@ -106,9 +106,10 @@ class App(CopiedByReference):
             the request keeps trying until its timeout.
         publish_options: Whether the app's workers publish each task's declared queue, retry policy, time limits and
             keys. The broker then applies them to every submission that omits them, such as one over HTTP.
+        runtime: The default event loop of the app's ``async def`` tasks, hooks and resources.
 
     Raises:
-        InvalidRequest: ``brokers`` is neither a string nor a list of strings, or ``publish_options`` is not a boolean.
+        InvalidRequest: ``brokers`` is neither a string nor a list of strings, or another argument has an invalid value.
 
     Example:
         ```python
@@ -141,7 +142,12 @@ class App(CopiedByReference):
         timeout: float = TIMEOUT_DEFAULT,
         unreachable_timeout: float | None = None,
         publish_options: bool = False,
+        runtime: Literal["trio", "asyncio"] = "trio",
     ) -> None:
+        if runtime not in tuple(RUNTIMES):
+            raise InvalidRequest.of("runtime", runtime, 'must be "trio" or "asyncio"')
+        self.runtime = runtime
+        """The default event loop of the app's coroutines."""
         self._publishes_options = check_bool("publish_options", publish_options)
         self.codec = codec or JsonCodec()
         self.worker_middleware = list(worker_middleware)
@@ -262,7 +268,7 @@ class App(CopiedByReference):
             tags: Strings by which you can search for the task.
             headers: String metadata that the task reads from ``current().headers``.
             executor: Where a ``def`` function runs: ``"thread"`` (the default) or ``"process"``.
-            runtime: The event loop of an ``async def`` function: ``"trio"`` (the default) or ``"asyncio"``.
+            runtime: The event loop of an ``async def`` function: ``"trio"`` or ``"asyncio"``. Defaults to the app's.
             codec: The serializer for arguments and results. Defaults to the app's codec.
 
         Returns:
@@ -430,10 +436,12 @@ class App(CopiedByReference):
         """Register the worker's handler for a task or hook, and the limits that it uses."""
         for limit in options.get("limits") or ():
             self._limits.add(limit)  # Another app may have created it.
+        if definition.name in self._definitions and is_interactive(definition.function):
+            self._unregister(definition.name)
         self._handlers.register(
             definition.name,
             handler,
-            executor=_choose_executor(definition, options),
+            executor=_choose_executor(definition, options, self.runtime),
             # The codec chooses the content type of each result.
             content_type="",
             give_up_on=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
@@ -441,6 +449,16 @@ class App(CopiedByReference):
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
         self._definitions[definition.name] = definition
+
+    def _unregister(self, name: str) -> None:
+        """Forget a task and its hook, because a notebook's cell is defining the task again."""
+        hook = self._hooks.pop(name, None)
+        names = {name} if hook is None else {name, hook.definition.name}
+        kept, self._handlers = [handler for handler in self._handlers if handler.type not in names], Handlers()
+        for handler in kept:
+            self._handlers.add(handler)
+        for removed in names:
+            del self._definitions[removed]
 
     def on_finished(
         self,
@@ -987,7 +1005,7 @@ def _check_function(name: str, function: Any) -> None:
         )
 
 
-def _choose_executor(definition: Definition, options: Mapping[str, Any]) -> Executor | None:
+def _choose_executor(definition: Definition, options: Mapping[str, Any], default_runtime: str) -> Executor | None:
     """Return the executor for a task from its ``executor`` and ``runtime`` options. Raises ``ConfigError``."""
     executor, runtime = options.get("executor"), options.get("runtime")
     if definition.is_async:
@@ -998,7 +1016,7 @@ def _choose_executor(definition: Definition, options: Mapping[str, Any]) -> Exec
             )
         if runtime is not None and runtime not in RUNTIMES:
             raise ConfigError(f'task {definition.name} has the unknown `runtime={runtime!r}`. Use "trio" or "asyncio".')
-        return RUNTIMES[runtime or "trio"]
+        return RUNTIMES[runtime or default_runtime]
     if runtime is not None:
         raise ConfigError(
             f"task {definition.name} cannot have `runtime=` because it is not an `async def` function. Use "

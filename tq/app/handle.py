@@ -403,6 +403,9 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             error.add_note(f"tq could not fetch the reason: {failure.message}")
             return
         error.message += f" `tq explain` reports: {explanation.why}"
+        if last_error := explanation.facts.get("error"):
+            error_type, message, *_ = last_error
+            error.message += f". Its last error was {error_type}: {message}"
         error.args = (error.message,)
 
     def _complete(self, result: T) -> Effects[bool]:

@@ -69,6 +69,13 @@ def qualified_name(function: Callable[..., Any]) -> str:
     return f"{module}.{function.__qualname__}"
 
 
+def is_interactive(function: Callable[..., Any]) -> bool:
+    """Return whether a function was defined in a notebook or an interactive session."""
+    return getattr(function, "__module__", None) == "__main__" and (
+        hasattr(sys, "ps1") or not hasattr(sys.modules["__main__"], "__file__")
+    )
+
+
 def module_name(module: str, spec_name: str | None, file: str | None) -> str:
     """Return the name under which other programs import the module that is running as ``__main__``.
 

@@ -36,6 +36,7 @@ from tq.client.ids import to_bytes
 from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
+from tq.util.event_loop import current_loop_library
 from tq.verdicts import Fatal
 from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.inputs import INPUT_STATE, Inputs
@@ -226,10 +227,10 @@ class TaskInvoker:
                 return await _acontinue(context)
         except (RuntimeError, TypeError) as error:
             # These errors typically come from asyncio code that runs on trio, so explain the fix.
-            if _ASYNCIO_ERROR_PATTERN.search(str(error)):
-                error.add_note(
-                    "This task runs on trio. For code that uses asyncio, declare it with "
-                    '`@app.task(runtime="asyncio")`.'
+            if current_loop_library() == "trio" and _ASYNCIO_ERROR_PATTERN.search(str(error)):
+                error.args = (
+                    f"{str(error).removesuffix('.')}. This task runs on trio. For code that uses asyncio, use "
+                    '`App(runtime="asyncio")` or `@app.task(runtime="asyncio")`.',
                 )
             raise
         except BaseException as error:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import attrs
 
+from tq.client.rate_spelling import normalize_rate
 from tq.client.validation import check_bool, normalize_number
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
@@ -158,7 +159,7 @@ class LimitRegistry:
     def declare(self, name: str, values: Mapping[Kind, str | int | None], *, once: bool = False) -> Limit:
         """Validate and register a limit. ``values`` has the arguments of ``App.limit``."""
         named_limits.check_limit_name("name", name)
-        given = [(kind, value) for kind, value in values.items() if value is not None]
+        given = [(kind, normalize_rate(value)) for kind, value in values.items() if value is not None]
         if len(given) != 1:
             raise InvalidRequest(
                 f"limit {name} needs exactly one of `rate=`, `concurrency=` and `quota=`, but has {len(given)}. To "

@@ -101,7 +101,7 @@ class TaskOptions(DeclarableOptions, ComputedOptions, total=False):
     Attributes:
         name: The task type, by which workers find the function. Defaults to ``module.function``.
         executor: Where a ``def`` function runs: ``"thread"`` (the default) or ``"process"``.
-        runtime: The event loop of an ``async def`` function: ``"trio"`` (the default) or ``"asyncio"``.
+        runtime: The event loop of an ``async def`` function: ``"trio"`` or ``"asyncio"``. Defaults to the app's.
         retry_on: The exception classes, or predicates on an exception, to retry. Any other exception fails the task
             permanently. By default, all errors are retried.
         give_up_on: Exception classes or predicates that fail the task permanently, even if they match ``retry_on``.

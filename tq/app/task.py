@@ -505,7 +505,7 @@ class AsyncTask(_DeclaredTask[P, R]):
     """An ``async def`` function that is registered with ``@app.task``.
 
     It has the same methods as ``Task``. ``await fetch(url)`` calls the function directly in the current process,
-    without a broker or retries. Workers run the function on trio unless it is declared with ``runtime="asyncio"``.
+    without a broker or retries. Workers run the function on trio unless it or its app has ``runtime="asyncio"``.
 
     Attributes:
         function: The undecorated function.

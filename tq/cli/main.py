@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import warnings
 from importlib import import_module
@@ -73,6 +74,7 @@ TYPOGRAPHIC_DASHES = ("–", "—", "−")
 def main() -> None:
     """Run the command in ``sys.argv``, and report typographic dashes and output errors without a traceback."""
     prepare_streams()
+    logging.getLogger("tq.client.waiting").setLevel(logging.ERROR)  # Commands explain their own waits.
     warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
         # The first argument is the command's name, so that only that command's module is imported.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import math
 import re
 from typing import Final
 
@@ -11,6 +10,7 @@ import typer
 
 from tq.cli.console import print_message
 from tq.util.time_format import format_age, format_duration, format_timestamp
+from tq.util.units import parse_seconds
 
 __all__ = [
     "add_time_zone",
@@ -23,15 +23,6 @@ __all__ = [
     "parse_past_time",
 ]
 
-UNIT_SPELLINGS: Final = {
-    ("w", "week", "weeks"): 604_800.0,
-    ("d", "day", "days"): 86_400.0,
-    ("h", "hr", "hrs", "hour", "hours"): 3_600.0,
-    ("m", "min", "mins", "minute", "minutes"): 60.0,
-    ("s", "sec", "secs", "second", "seconds"): 1.0,
-    ("ms", "msec", "millisecond", "milliseconds"): 0.001,
-}
-UNIT_SECONDS: Final = {word: size for spellings, size in UNIT_SPELLINGS.items() for word in spellings}
 EPOCH_MIN: Final = 1e9
 """Plain numbers from this value up are Unix timestamps, as in JSON output. Smaller ones are durations."""
 EPOCH_MS_MIN: Final = 1e12
@@ -40,9 +31,6 @@ EPOCH_MS_MAX: Final = 1e14
 DURATION_HINT: Final = 'Use a number of seconds, or a value such as "90s", "10m", "1h30m" or "2d"'
 PAST_HINT: Final = 'Use a duration before now, such as "10m" or "2h", or a timestamp such as "2026-11-26T10:00:00Z"'
 FUTURE_HINT: Final = 'Use a duration from now, such as "10m", or a timestamp such as "2026-11-26T10:00:00Z"'
-_PART: Final = re.compile(r"(\d+(?:[.,]\d+)?)\s*([a-z]+)[\s,]*", re.ASCII)
-_THOUSANDS: Final = re.compile(r"\d,\d{3}(?!\d)")
-"""A comma that could be either a decimal point or a thousands separator. It is rejected as ambiguous."""
 _MONTHS: Final = re.compile(r"\d\s*M(?![A-Za-z])")
 """A capital M, which means minutes here but months in some other programs."""
 _COMPACT_DATE: Final = re.compile(r"20\d{6}")
@@ -53,7 +41,7 @@ def parse_duration(option: str, text: str | None) -> float | None:
     """Parse a duration into seconds, passing None through. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
-    seconds = _try_parse_duration(text)
+    seconds = parse_seconds(text)
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a duration. {DURATION_HINT}", param_hint=option)
     if _MONTHS.search(text):
@@ -80,24 +68,6 @@ def parse_future_time(option: str, text: str | None, now: float) -> float | None
     return _parse_time(option, text, duration_text, now, FUTURE_HINT, is_past=False)
 
 
-def _try_parse_duration(text: str) -> float | None:
-    """Return a duration in seconds, or None if ``text`` is not a finite, non-negative duration."""
-    normalized = text.strip().lower()
-    # A comma is read as a decimal point below, so reject numbers in which it looks like a thousands separator.
-    if _THOUSANDS.search(normalized):
-        return None
-    try:
-        value = float(normalized.replace(",", "."))
-    except ValueError:
-        # The text is not a plain number of seconds. It must then consist only of (number, unit) parts, as in "1 h 30
-        # min".
-        parts = _PART.findall(normalized)
-        if not parts or _PART.sub("", normalized) or any(unit not in UNIT_SECONDS for _number, unit in parts):
-            return None
-        value = sum(float(number.replace(",", ".")) * UNIT_SECONDS[unit] for number, unit in parts)
-    return value if math.isfinite(value) and value >= 0 else None
-
-
 def _parse_time(option: str, text: str, duration_text: str, now: float, hint: str, *, is_past: bool) -> float:
     """Parse a relative time, a Unix timestamp or an ISO 8601 timestamp, and return a Unix time in seconds.
 
@@ -107,7 +77,7 @@ def _parse_time(option: str, text: str, duration_text: str, now: float, hint: st
     Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
     """
     # A date without separators, such as 20261126, must not be read as a number of seconds.
-    number = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(duration_text)
+    number = None if _COMPACT_DATE.fullmatch(text.strip()) else parse_seconds(duration_text)
     # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
         return now - number if is_past else now + number

@@ -23,6 +23,7 @@ from tq.client.filters import EventFilters, encode_event_filters
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.middleware import ClientMiddleware, MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent
+from tq.client.notices import Notices
 from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import Operations
 from tq.client.validation import (
@@ -158,13 +159,15 @@ class ClientBase(Unpicklable):
         All of a client's connections share one ``pin``, which remembers the cluster that the client reached first and
         keeps it from using another by accident.
         """
-        return ClientCore(
+        core = ClientCore(
             AddressRotation(self._connection_options.addresses, self._connection_options.pin),
             self._clock,
             self._random,
             self._name,
             self._unreachable_timeout_ms,
         )
+        core.notices = Notices() if isinstance(self._clock, SteadyClock) else None
+        return core
 
     def _create_driver(self) -> None:
         """Create the driver, which performs the network I/O."""

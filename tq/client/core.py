@@ -73,6 +73,7 @@ from tq.client.calls import (
     encode_call,
     has_grants,
 )
+from tq.client.notices import Notices
 from tq.client.parent_task import WithParent
 from tq.client.requests import Connection
 from tq.errors import (
@@ -195,6 +196,7 @@ class ClientCore:
         self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}
         self.hello: m.HelloReply | None = None  # The reply to the latest successful handshake.
         self.stepped_ms = 0  # The time of the last `step`.
+        self.notices: Notices | None = None  # Set by clients that run in real time.
         self.may_move = True  # Cleared by operations that continue on one node, such as reading a backup.
         self._addresses = addresses
         self._clock = clock
@@ -632,6 +634,8 @@ class ClientCore:
             self.cluster_id = hello.cluster_id
             self._forget_log_positions()
         self._wrong_broker = None
+        if self.notices is not None:
+            self.notices.on_connected()
         self.hello = hello
         self.state = State.READY
         self._move_target = None
@@ -907,6 +911,8 @@ class ClientCore:
         self._drop_connection()
         self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
+        if self.notices is not None and self._queue:
+            self.notices.on_unreachable(reason, now_ms - self._queue[0].started_ms)
         assert self._address is not None
         # A discovered address is one that a broker advertised. Only configured addresses count toward a round, so try
         # the next address immediately.

@@ -15,6 +15,7 @@ import attrs
 
 from tq import limits
 from tq.client.ids import TaskId, to_bytes
+from tq.client.rate_spelling import normalize_rate
 from tq.client.task_records import CONTENT_TYPE_DEFAULT as CONTENT_TYPE_DEFAULT
 from tq.client.task_records import After as After
 from tq.client.task_records import Debounce as Debounce
@@ -198,7 +199,7 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
     concurrency = (
         None if spec.concurrency is None else check_integer("concurrency", spec.concurrency, 1, limits.CONCURRENCY_MAX)
     )
-    rate = None if spec.rate is None else str(rates.parse("rate", spec.rate))
+    rate = None if spec.rate is None else str(rates.parse("rate", normalize_rate(spec.rate)))
     _add_limit_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", concurrency)
     _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", rate)
     if spec.limits != () and (uses := check_uses("limits", spec.limits)):

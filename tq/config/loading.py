@@ -19,6 +19,7 @@ from tq.errors import ConfigError
 from tq.util import user_files
 from tq.util.confusables import find_confusable
 from tq.util.suggest import find_closest
+from tq.util.units import parse_bytes, parse_seconds
 
 PATH_SETTINGS = {
     "auth.admin_key_file", "node.data_dir", "cluster.secret_file", "tls.ca_file", "tls.cert_file", "tls.key_file", "tls.client_cert_file",
@@ -224,10 +225,20 @@ def _build_section(
 
 def _convert_value(name: str, value: Any, kind: Any) -> Any:
     """Convert a value to the setting's type. The ValueError names the setting and its unit."""
+    # A number without a unit is never parsed here, because it would count as seconds.
+    text = value if isinstance(value, str) and value.strip()[-1:].isalpha() else ""
+    unit = ""
+    if name.endswith("_ms"):
+        if (seconds := parse_seconds(text)) is not None:
+            return round(seconds * 1000)
+        unit = ' (milliseconds) or a duration such as "30s" or "7d"'
+    elif "_bytes" in name:
+        if (size := parse_bytes(text)) is not None:
+            return size
+        unit = ' (bytes) or a size such as "10GB" or "512MiB"'
     try:
         return _CONVERTER.structure(value, kind)
     except ValueError as error:
-        unit = " (milliseconds)" if name.endswith("_ms") else " (bytes)" if "_bytes" in name else ""
         raise ValueError(f"{name} = {error}{unit}") from None
 
 

@@ -117,7 +117,7 @@ class Worker:
         self._stack = ExitStack()
         self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
         app_handlers, middleware, resource_factories = unpack_app(app)
-        handlers = self._prepare_handlers(app_handlers, middleware, resource_factories)
+        handlers = self._prepare_handlers(app_handlers, middleware, resource_factories, app)
         self._types = handlers.types
         self._queues = list(queues)
         brokers = parse(world.addresses)
@@ -413,7 +413,7 @@ class Worker:
     # ---- startup and shutdown -------------------------------------------------------------------------
 
     def _prepare_handlers(
-        self, handlers: Handlers, middleware: list[Any], factories: dict[str, Callable[..., Any]]
+        self, handlers: Handlers, middleware: list[Any], factories: dict[str, Callable[..., Any]], app: object
     ) -> Handlers:
         """Create the resources to inject into tasks, and wrap the handlers in the middleware, as a real worker does.
 
@@ -425,7 +425,7 @@ class Worker:
             in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
         validate_middleware(middleware, in_process)
         # The plan divides the resources into synchronous ones (`process`) and those for each event loop.
-        resource_plan = plan_resources(in_process, factories)
+        resource_plan = plan_resources(in_process, factories, app)
         resources = create_resources(resource_plan.process, factories, self._stack)
         # The executor "async" runs on trio.
         for executor, names in (("async", resource_plan.trio), ("asyncio", resource_plan.asyncio)):

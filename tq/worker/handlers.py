@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from typing import Any, Literal, TypeVar, get_args
 
 import attrs
@@ -17,6 +18,7 @@ from tq._compat import renamed_attribute, renamed_parameters
 from tq.errors import ConfigError
 from tq.model.batches import BatchRule
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
+from tq.util.app_loading import LOADING_MODULE
 from tq.worker.process_state.green_threads import reject_green_patches
 from tq.worker.resource_marker import LazyFactory, requested_resources
 
@@ -244,12 +246,16 @@ def load(target: str) -> LoadedApp:
             for preloaded in PRELOADED_MODULES:
                 importlib.import_module(preloaded)
         sys.path.insert(0, directory)
+    _support_src_layout(name, os.path.join(directory, "src"))
+    loading = LOADING_MODULE.set(name)
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
             raise  # The module exists, but one of its imports is missing.
         raise ConfigError(f"cannot find module {name!r} in {directory} or on the Python path") from error
+    finally:
+        LOADING_MODULE.reset(loading)
     reject_green_patches()
     candidates = (attribute,) if attribute else DEFAULT_APP_NAMES
     for candidate in candidates:
@@ -282,6 +288,20 @@ PRELOADED_MODULES = (
 
 They are imported beforehand, so that a user's file such as ``queue.py`` cannot shadow something that they need.
 """
+
+
+def _support_src_layout(name: str, source_directory: str) -> None:
+    """Make a package importable if it is only in the project's ``src`` directory. Warn about the name ``src.NAME``."""
+    package, _, rest = name.partition(".")
+    if package == "src" and rest and not os.path.exists(os.path.join(source_directory, "__init__.py")):
+        from tq.worker.logger import get_log  # Submit-only installations lack structlog.
+
+        get_log().warning(
+            "the names of this module's tasks start with `src.`",
+            hint=f"if your application imports the module as {rest}, pass that name instead.",
+        )
+    elif package not in sys.modules and PathFinder.find_spec(package, [source_directory]) and not find_spec(package):
+        sys.path.append(source_directory)
 
 
 def _has_shadowing_modules(directory: str) -> bool:

@@ -66,8 +66,8 @@ class ResourcePlan:
     asyncio: tuple[str, ...] = ()
 
 
-def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> ResourcePlan:
-    """Decide where each resource is created.
+def plan_resources(handlers: Handlers, factories: Mapping[str, Factory], app: object = None) -> ResourcePlan:
+    """Decide where each resource is created. ``app`` is the owner of the handlers, if they have one.
 
     Raises:
         ConfigError: A handler requests an unknown resource, or one that cannot be created where the handler runs.
@@ -81,16 +81,24 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> Reso
                     f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {registered}."
                 )
             by_name[name].append(handler)
+    # A resource that no handler requests uses the app's event loop, that of its `async def` handlers, or else trio.
+    default_executors: set[str] = {handler.executor for handler in handlers if handler.executor in RUNTIMES} or {
+        "async"
+    }
+    if getattr(app, "runtime", None) == "asyncio":
+        default_executors = {"asyncio"}
     locations: dict[Location, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
     for name, factory in factories.items():
         if not callable(factory):
             raise ConfigError(f"the factory of resource {name!r} must be a function, got {factory!r}")
-        for location in _choose_locations(name, factory, by_name[name], handlers):
+        for location in _choose_locations(name, factory, by_name[name], default_executors):
             locations[location].append(name)
     return ResourcePlan(**{location: tuple(names) for location, names in locations.items()})
 
 
-def _choose_locations(name: str, factory: Factory, requesters: list[Handler], handlers: Handlers) -> Iterable[Location]:
+def _choose_locations(
+    name: str, factory: Factory, requesters: list[Handler], default_executors: set[str]
+) -> Iterable[Location]:
     """Yield where one resource is created, given the handlers that request it.
 
     A ``def`` factory runs in the main process (``"process"``), in child processes (``"child"``), or in both. An ``async
@@ -112,12 +120,7 @@ def _choose_locations(name: str, factory: Factory, requesters: list[Handler], ha
                 f"the `def` task {requester.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
                 "task with `async def`, or the factory with `def`."
             )
-    # A resource that no handler requests uses the loop of the app's `async def` handlers, or else trio.
-    runtimes = (
-        {requester.executor for requester in requesters}
-        or {handler.executor for handler in handlers if handler.executor in RUNTIMES}
-        or {"async"}
-    )
+    runtimes: set[str] = {requester.executor for requester in requesters} or set(default_executors)
     if len(runtimes) > 1:
         raise ConfigError(
             f"resource {name!r} has an `async def` factory, so it cannot serve tasks on both trio and asyncio. Request "

@@ -108,7 +108,7 @@ class Worker:
             ConfigError: The resources or middleware do not match the handlers, or the settings are invalid.
         """
         validate_middleware(loaded.middleware, loaded.handlers)
-        self._resource_plan = resources.plan_resources(loaded.handlers, loaded.resources)
+        self._resource_plan = resources.plan_resources(loaded.handlers, loaded.resources, loaded.app)
         self._settings = attrs.evolve(
             validate_settings(settings, loaded.handlers.types), has_multiple_brokers=len(access.addresses) > 1
         )

@@ -30,13 +30,14 @@ def resolve_app_path(text: str) -> str:
     if not os.path.exists(file):
         raise typer.BadParameter(f"the file {file} does not exist")
     absolute = file.absolute().resolve()
-    # The file must be below the current directory, and every directory in between must be a package.
-    packages = list(absolute.relative_to(current_dir).parts[:-1]) if absolute.is_relative_to(current_dir) else None
-    if packages is None or not all(
-        os.path.exists(current_dir.joinpath(*packages[: depth + 1], "__init__.py")) for depth in range(len(packages))
-    ):
+    root = absolute.parent
+    while root not in (current_dir, root.parent) and os.path.exists(root / "__init__.py"):
+        root = root.parent
+    name = ".".join([*absolute.parent.relative_to(root).parts, file.stem])
+    if root not in (current_dir, current_dir / "src"):
+        shown = root if file.is_absolute() else os.path.relpath(root)
         raise typer.BadParameter(
-            f"{file} cannot be imported from the current directory. Run `cd {file.parent}` and pass {file.stem}, or "
+            f"{file} cannot be imported from the current directory. Run `cd {shown}` and pass {name}, or "
             "pass the module's import name"
         )
-    return ".".join([*packages, file.stem]) + colon + app
+    return name + colon + app

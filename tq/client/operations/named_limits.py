@@ -9,6 +9,7 @@ import attrs
 from tq.client.effects import Operation
 from tq.client.models import to_seconds
 from tq.client.operations.base import BaseOperations
+from tq.client.rate_spelling import normalize_rate
 from tq.client.validation import check_text, to_bounded_milli
 from tq.errors import InvalidRequest
 from tq.limits import LIMIT_PAUSE_MS_MAX
@@ -129,7 +130,7 @@ class LimitOperations(BaseOperations):
                 "pass exactly one of `rate`, `concurrency` and `quota`", detail={"field": (kinds or ["rate"])[-1]}
             )
         (kind,) = kinds
-        return self._change_limit(name, "set", key, timeout, kind, str(parse_value(kind, values[kind])))
+        return self._change_limit(name, "set", key, timeout, kind, str(parse_value(kind, normalize_rate(values[kind]))))
 
     def unset_limit(
         self, name: str, *, key: str | None = None, timeout: float | None = None

@@ -9,6 +9,7 @@ from tq.client import decode
 from tq.client.effects import Operation
 from tq.client.models import QueueSettings
 from tq.client.operations.base import BaseOperations
+from tq.client.rate_spelling import normalize_rate
 from tq.client.specs import Retry, encode_retry
 from tq.client.validation import check_text, encode_option, sanitize_text
 from tq.model import rates
@@ -161,4 +162,4 @@ def _encode_setting(field: Field, value: Any) -> Any:
     if field.form is not None:  # The setting is a simple value, such as an integer or a duration.
         return encode_option(field, value)
     # The only other settings are the retry policy and rate limits.
-    return encode_retry(value) if field.name == "retry" else str(rates.parse(field.name, value))
+    return encode_retry(value) if field.name == "retry" else str(rates.parse(field.name, normalize_rate(value)))

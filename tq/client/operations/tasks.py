@@ -25,6 +25,7 @@ from tq.client.models import (
     Page,
     TaskInfo,
 )
+from tq.client.notices import EXPLAIN_TIMEOUT_MS, SLOW_WAIT_MS
 from tq.client.operations.api_keys import ApiKeyOperations
 from tq.client.operations.bulk_jobs import BulkOperations
 from tq.client.operations.cluster import ClusterOperations
@@ -47,6 +48,7 @@ from tq.errors import (
     PayloadTooLarge,
     PermissionDenied,
     ProtocolError,
+    TqError,
     Unsupported,
     WaitTimeout,
 )
@@ -198,9 +200,13 @@ class Operations(
         # Blocking an event loop deserves a warning, but only if the task is unfinished. On an event loop, the first
         # request therefore does not wait.
         should_probe = timeout != 0 and self.would_block_loop()
+        notices = self.core.notices
+        if notices is not None:
+            notices.on_wait()
+        is_unexplained = notices is not None and notices.is_enabled
         while True:
             left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
-            wait_ms = 0 if should_probe else min(left_ms, limits.WAIT_MS_MAX)
+            wait_ms = 0 if should_probe else min(left_ms, SLOW_WAIT_MS if is_unexplained else limits.WAIT_MS_MAX)
             # The broker holds each request for up to `wait_ms`, so allow that plus the usual request timeout.
             deadline_ms = self.clock.monotonic_ms() + wait_ms + self.timeout_ms
             if end_ms is not None and timeout:
@@ -224,6 +230,9 @@ class Operations(
                 continue
             if reply.ended or info.ended:
                 return info
+            if is_unexplained and wait_ms == SLOW_WAIT_MS and left_ms > SLOW_WAIT_MS + EXPLAIN_TIMEOUT_MS:
+                is_unexplained = False
+                yield from self._explain_slow_wait(info)
             if should_probe:
                 report_blocking_wait(WAIT_ALTERNATIVES)
                 should_probe = False
@@ -234,6 +243,23 @@ class Operations(
                     "was not cancelled.",
                     detail={"state": info.state},
                 )
+
+    def _explain_slow_wait(self, task: TaskInfo) -> Operation[None]:
+        """Log a warning if the task has failed an attempt, or has no worker."""
+        notices = self.core.notices
+        may_lack_worker = task.state in ("pending", "waiting") or task.members is not None
+        if notices is None or not (task.error or may_lack_worker) or not notices.take_turn(self.clock.monotonic_ms()):
+            return
+        if task.error and task.state == "scheduled":
+            error_type, message, *_ = task.error
+            notices.on_failed_attempt(task.id, task.type, error_type, message)
+            return
+        try:
+            explanation = yield from self.explain(task.id, timeout=EXPLAIN_TIMEOUT_MS / 1000)
+        except TqError:  # The wait continues, and reports any error that also affects it.
+            return
+        if explanation.facts.get("has_worker") is False:
+            notices.on_no_worker(task.type, explanation.why)
 
     def cancel(
         self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None

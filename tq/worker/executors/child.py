@@ -100,7 +100,7 @@ def main(
             probe_capabilities(warn_missing_capability)
             stack.enter_context(fifo_scheduling())  # A durable task may call `trio.run`.
             # Resources are the objects that are injected into handlers. Create those that belong in a child process.
-            names = plan_resources(loaded.handlers, loaded.resources).child
+            names = plan_resources(loaded.handlers, loaded.resources, loaded.app).child
             resources = create_resources(names, loaded.resources, stack)
         except TqError as error:
             pipe.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])

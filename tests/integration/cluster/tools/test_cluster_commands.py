@@ -132,7 +132,8 @@ def test_port_in_use_is_reported_and_no_node_keeps_running(file: Path) -> None:
         background, foreground = run("up", file, "--background"), run("up", file)
     for result in (background, foreground):
         assert result.returncode == 1
-        assert "n3 exited during startup" in result.stderr
+        assert "cannot start n3" in result.stderr
+        assert "leader" not in result.stdout
         assert taken in result.stdout + result.stderr
     assert all(node.pid is None for node in read_nodes(file))
 

@@ -111,7 +111,9 @@ def test_unreachable_position_is_reported_as_a_gap(rig):
 
 def subscriptions_at(rig: BrokerRig, node: Any) -> Any:
     broker = rig.broker
-    return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, lambda _requester, _rid, respond: respond(False))
+    return SubscriptionHandlers(
+        node, node, broker.replica.events, broker.replica.waits, lambda _requester, _rid, respond: respond(False)
+    )
 
 
 def test_lagging_node_replies_when_it_reaches_the_position(rig):

@@ -1,0 +1,71 @@
+"""Warnings that explain why a call is still waiting, so that a program never hangs silently."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from tq.util.app_loading import LOADING_MODULE
+
+LOGGER: Final = "tq.client.waiting"
+UNREACHABLE_AFTER_MS: Final = 2_000
+SLOW_WAIT_MS: Final = 3_000
+EXPLAIN_TIMEOUT_MS: Final = 1_000
+INTERVAL_MS: Final = 10_000
+"""A client examines at most one slow wait in this time, however many calls are waiting."""
+
+
+class Notices:
+    """The warnings of one client."""
+
+    def __init__(self) -> None:
+        self._log = logging.getLogger(LOGGER)
+        self._is_outage_reported = False
+        self._examined_ms: int | None = None
+
+    @property
+    def is_enabled(self) -> bool:
+        return self._log.isEnabledFor(logging.WARNING)
+
+    def on_connected(self) -> None:
+        self._is_outage_reported = False
+
+    def on_unreachable(self, reason: str, waited_ms: int) -> None:
+        if waited_ms >= UNREACHABLE_AFTER_MS and not self._is_outage_reported:
+            self._is_outage_reported = True
+            self._log.warning(
+                "tq is still trying to reach a broker (%s). Check the address, or start a broker with `tq dev`.", reason
+            )
+
+    def on_wait(self) -> None:
+        """Warn once if a module waits for a task while it is being loaded."""
+        if (module := LOADING_MODULE.get()) is not None:
+            LOADING_MODULE.set(None)
+            logging.getLogger("tq.client").warning(
+                "Module %s waits for a task while it is being imported, and a worker runs no task until its import has "
+                'finished. Put that code under `if __name__ == "__main__":`.',
+                module,
+            )
+
+    def take_turn(self, now_ms: int) -> bool:
+        """Return whether the caller may examine its slow wait now."""
+        if self._examined_ms is not None and now_ms - self._examined_ms < INTERVAL_MS:
+            return False
+        self._examined_ms = now_ms
+        return True
+
+    def on_failed_attempt(self, id: str, type_: str, error_type: str, message: str) -> None:
+        self._log.warning(
+            "tq is still waiting for %s, which failed with %s: %.200r and will be retried. `tq status -v %s` shows the "
+            "traceback.",
+            type_, error_type, message, id,
+        )  # fmt: skip
+
+    def on_no_worker(self, type_: str, explanation: str) -> None:
+        advice = "Start a worker with `tq worker MODULE`, under the module name that this program imports."
+        if type_.startswith("__main__."):
+            advice = (
+                "A worker cannot import a task from a notebook or an interactive session. Move the task to a module, "
+                "or run it here with `tq.testing.inline(app)`."
+            )
+        self._log.warning("tq is still waiting for %s (%s). %s", type_, explanation, advice)
