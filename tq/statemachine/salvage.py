@@ -23,7 +23,7 @@ from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
-from tq.statemachine.tasks.transitions import holds_unique_key
+from tq.statemachine.tasks.transitions import counter_band, holds_unique_key
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import inputs
 from tq.store import keys
@@ -181,9 +181,7 @@ def _has_all_steps(txn: ReadTxn, task: t.Task) -> bool:
 def _rebuild_indexes(txn: Txn) -> None:
     counts: Counter[bytes] = Counter()
     for task in _read_tasks(txn):
-        is_suspended = task.state is State.WAITING and task.reason in SUSPENDED_REASONS
-        band = keys.SUSPENDED_BAND if is_suspended else t.BAND_BY_PRIORITY[task.priority]
-        counts[keys.count_state(task.queue, task.state, band)] += 1
+        counts[keys.count_state(task.queue, task.state, counter_band(task, task.state))] += 1
         counts[keys.count_paused(task.queue)] += pause_record.read(txn, task.id) is not None
         for kind, time_ms in _list_timers(task).items():
             if time_ms:

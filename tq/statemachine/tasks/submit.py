@@ -542,7 +542,8 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
         return _conflict_item(state, spec.id, stored_text.ID_TAKEN())
     if idempotent_id is not None:
         state = _find_state(ctx.txn, batch, idempotent_id)
-        assert state is not None, f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist"
+        if state is None:
+            raise AssertionError(f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist")
         if _has_same_content(ctx.txn, batch, idempotent_id, _as_submitted(batch, spec, raw), raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
         return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
@@ -555,7 +556,8 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
         holder = _find_unique_holder(ctx.txn, batch, unique_key)
         if holder is not None:
             state = _find_state(ctx.txn, batch, holder)
-            assert state is not None, f"a unique key is held by task {holder.hex()}, which does not exist"
+            if state is None:
+                raise AssertionError(f"a unique key is held by task {holder.hex()}, which does not exist")
             return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
     if spec.depends_on:
         problem = _check_dependencies(ctx.txn, batch, spec)
@@ -708,7 +710,8 @@ def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec
         return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]
     tombstone = tombstones.find(txn, id)
     if tombstone is None:
-        assert group.state_of(txn, id) is not None, f"task {id.hex()} has neither spec nor tombstone"
+        if group.state_of(txn, id) is None:
+            raise AssertionError(f"task {id.hex()} has neither spec nor tombstone")
         return False  # The ID belongs to a group.
     return tombstone.has_content(content_hash(spec))
 
@@ -840,7 +843,8 @@ def _create(
         enqueue(ctx, task, spec.expires_in_ms, spec.deadline_ms, Event.SUBMIT, due, is_promise=spec.promise)
         if previous is not None:
             replaced = load(ctx, previous)  # Load it only now: enqueueing the new task may have moved it.
-            assert replaced is not None, f"debounced task {previous.hex()} is missing from the store"
+            if replaced is None:
+                raise AssertionError(f"debounced task {previous.hex()} is missing from the store")
             # The old task's dependents move to the new task later. Keep the new task from being purged until then.
             retain_replacement(ctx, spec.id, replaced)
             to_final(ctx, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)

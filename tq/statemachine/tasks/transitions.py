@@ -67,7 +67,8 @@ def load(ctx: ApplyContext, id: bytes) -> Task | None:
 def must_load(ctx: ApplyContext, id: bytes) -> Task:
     """Load a task that other state refers to, and that must therefore exist."""
     task = load(ctx, id)
-    assert task is not None, f"task {id.hex()} is referenced but is missing from the store"
+    if task is None:
+        raise AssertionError(f"task {id.hex()} is referenced but is missing from the store")
     return task
 
 
@@ -515,7 +516,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
         if task.named is not None and old is State.RUNNING:
             task_limits.end_attempt(ctx, task, task.named, event)
-        ctx.counts.add(keys.count_state(task.queue, old, _counter_band(task, old)), -1)
+        ctx.counts.add(keys.count_state(task.queue, old, counter_band(task, old)), -1)
     # A suspension or an uncompleted promise (UNANSWERED) only explains why the task was waiting, so clear it.
     if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
         task.reason = Reason.NONE
@@ -526,7 +527,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     # with uncommon options, including debouncing, so other tasks skip this lookup.
     if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
         debounce.release_key(ctx, task)
-    ctx.counts.add(keys.count_state(task.queue, new, _counter_band(task, new)), 1)
+    ctx.counts.add(keys.count_state(task.queue, new, counter_band(task, new)), 1)
     holds_key_now = holds_unique_key(task.flags, new)
     if holds_key_now and not held_key_before:
         ctx.txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
@@ -534,7 +535,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
         ctx.txn.delete(Table.KEYS, keys.unique(task.unique_hash, task.id))
 
 
-def _counter_band(task: Task, state: State) -> int:
+def counter_band(task: Task, state: State) -> int:
     """Return which of its queue's counters for ``state`` includes this task.
 
     There is one counter (a *band*) for each priority range. Suspended durable tasks have a separate one, whatever their
@@ -574,7 +575,8 @@ def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> 
             key_limits.remove_from_ready(ctx, *key_limits.ready_key_parts(ctx, task))
     elif state is State.SCHEDULED:
         existed = txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
-        assert existed, f"scheduled task {task.id.hex()} has no timer"
+        if not existed:
+            raise AssertionError(f"scheduled task {task.id.hex()} has no timer")
     elif state is State.RUNNING:
         _end_lease(ctx, task)
     elif state is State.WAITING:
@@ -591,7 +593,8 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
     """Release the lease, timers and concurrency slot of a running task."""
     txn = ctx.txn
     existed = txn.delete(Table.HELD, keys.held(task.session, task.id))
-    assert existed, f"running task {task.id.hex()} is not held by its session"
+    if not existed:
+        raise AssertionError(f"running task {task.id.hex()} is not held by its session")
     ctx.sessions[task.session].held_count -= 1
     # The ended leases are reported to the broker with the result of this log entry.
     ctx.released.append((task.id, task.fence))
@@ -611,7 +614,8 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     if ctx.state_format >= FINISHED_BYTES_FORMAT:
         retained_bytes.release(ctx, [task.ended_key])
     existed = txn.delete(Table.ENDED, task.ended_key)
-    assert existed, f"task {task.id.hex()} is missing from the index of finished tasks"
+    if not existed:
+        raise AssertionError(f"task {task.id.hex()} is missing from the index of finished tasks")
     if task.flags & t.OWN_RETENTION:  # The task has a purge timer of its own, whose time is in `state_value`.
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
         task.flags &= ~t.OWN_RETENTION
@@ -645,6 +649,7 @@ def result_ttl_ms(ctx: ApplyContext, task: Task) -> int:
 def read_spec(ctx: ApplyContext, id: bytes) -> Spec:
     """Load and parse a task's spec, and count its size toward the limit on data that one log entry may read."""
     raw = ctx.txn.get(Table.SPECS, id)
-    assert raw is not None, f"task {id.hex()} has no spec"
+    if raw is None:
+        raise AssertionError(f"task {id.hex()} has no spec")
     ctx.read_bytes += len(raw)
     return parse(raw)
