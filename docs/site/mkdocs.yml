@@ -61,6 +61,7 @@ nav:
       - docs/operations/sizing.md
       - docs/operations/backup.md
       - docs/operations/failures.md
+      - docs/operations/corruption.md
       - docs/operations/troubleshooting.md
   - Reference:
       - Python API:
