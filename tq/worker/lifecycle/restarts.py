@@ -18,7 +18,7 @@ from tq.worker.lifecycle.restart_policy import Retirement, Step
 from tq.worker.lifecycle.roster import Roster, Status
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.lifecycle.watchdog import WatchedLoop, find_blocker
+from tq.worker.lifecycle.watchdog import WatchedLoop, find_turn
 from tq.worker.logger import get_log
 
 BACKLOG_POLL_MS: Final = 5_000
@@ -100,7 +100,10 @@ class Restarts:
         if not loop.stalled_ms:
             loop.is_tolerated = False
             return
-        context = find_blocker(loop.thread_id)
+        turn = find_turn(loop.thread_id)
+        if turn != loop.turn:  # The loop has moved on since it was measured.
+            return
+        context = turn.context
         blocker = next((attempt for attempt in running if attempt.context is context), None)
         is_overdue = 0 < self._core.settings.blocked_ms_max <= loop.stalled_ms
         for thread in self._detector.blocked:

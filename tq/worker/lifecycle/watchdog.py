@@ -25,7 +25,7 @@ from collections.abc import Callable
 from inspect import CO_COROUTINE
 from queue import Empty, SimpleQueue
 from types import FrameType
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -54,6 +54,13 @@ Post = Callable[[Callable[[], None]], object]
 """Schedules a function on the loop. It is safe to call from any thread."""
 
 
+class Turn(NamedTuple):
+    """Identifies the trio or asyncio task that a loop is running."""
+
+    outermost_coroutine: FrameType | None
+    context: Context | None
+
+
 @attrs.define(eq=False)
 class WatchedLoop:
     """An event loop that the watchdog pings."""
@@ -64,7 +71,7 @@ class WatchedLoop:
     is_pinged: bool = False  # Whether a ping is unanswered.
     blocked_ms: int = 0  # For how long the latest ping has been unanswered. Only the watchdog thread changes it.
     position: tuple[FrameType, int] | None = None  # The frame and instruction at the last poll without an answer.
-    turn: tuple[FrameType, Context | None] | None = None  # The coroutine and attempt that the loop last ran.
+    turn: Turn | None = None  # What the loop was running at the last poll without an answer.
     earlier_turns_ms: int = 0  # The part of ``blocked_ms`` that passed before that turn.
     is_tolerated: bool = False  # Whether the restart policy lets the current task block the loop.
 
@@ -179,7 +186,7 @@ class Watchdog(threading.Thread):
         before_ms = loop.blocked_ms
         if _is_starved(loop) or (before_ms >= BLOCKED_UNHEALTHY_MS and _is_in_debugger(loop.thread_id)):
             return
-        if (turn := _find_turn(loop.thread_id)) is not None and turn != loop.turn:
+        if (turn := find_turn(loop.thread_id)) != loop.turn:
             loop.turn, loop.earlier_turns_ms = turn, before_ms
         loop.blocked_ms += elapsed_ms
         if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
@@ -201,10 +208,9 @@ class Watchdog(threading.Thread):
             self._on_status_change()
 
 
-def _find_turn(thread_id: int) -> tuple[FrameType, Context | None] | None:
-    """Identify the trio or asyncio task that a loop is running, by its outermost coroutine and its attempt."""
+def find_turn(thread_id: int) -> Turn:
     coroutines = [frame for frame in frames_from(thread_frame(thread_id)) if frame.f_code.co_flags & CO_COROUTINE]
-    return (coroutines[-1], find_blocker(thread_id)) if coroutines else None
+    return Turn(coroutines[-1] if coroutines else None, find_blocker(thread_id))
 
 
 def _is_starved(loop: WatchedLoop) -> bool:
