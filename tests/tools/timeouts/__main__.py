@@ -18,7 +18,7 @@ from pathlib import Path
 import attrs
 import psutil
 
-from tq import Client, Stopped
+from tq import Client, Stopped, WaitTimeout
 from tq.bench.processes import Process, Sandbox, interrupt_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -60,7 +60,11 @@ def run(sandbox: Sandbox, in_threads: int, in_processes: int) -> Report:
                 submitted.append((kind, "dead", task.options(timeout=TIMEOUT_S).submit(kind, None).id))
                 submitted.append((kind, "completed", task.submit(kind, 3).id))
         for kind, expected, id in submitted:
-            info = client.wait(id, STALL_S)
+            try:
+                info = client.wait(id, STALL_S)
+            except WaitTimeout as error:
+                problems[f"{client.get(id).type} with {kind} has stalled: {error}"] += 1
+                break
             completed += info.state == "completed"
             outcomes = [attempt.outcome for attempt in info.history]
             # An interrupted library can raise an error of its own, which may reach the broker before the timeout.
