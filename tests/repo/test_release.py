@@ -8,9 +8,7 @@ import tomllib
 from tests.tools.release import ROOT, refusal
 from tq.broker.offline import backup_file
 from tq.protocol.messages import PROTOCOL_VERSION
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.store.store import STORE_FORMAT
 
 CHANGELOG = "# Changelog\n\n## 0.3.0 - unreleased\n\n## 0.2.0 - 2026-12-22\n"

@@ -670,6 +670,8 @@ class QueueInfo:
             pause. It is 0 for brokers before 0.5.0.
         oldest_blocked_id: The ID of the blocked task that has waited longest, as far as the broker has found, or None.
         oldest_blocked_age: How many seconds that task has been pending.
+        ready_calls: An estimate of the calls that would run the ready tasks, or None unless batches reduce it.
+        running_calls: The same for the running tasks.
     """
 
     name: str
@@ -692,6 +694,8 @@ class QueueInfo:
     blocked: int = 0
     oldest_blocked_id: str | None = None
     oldest_blocked_age: float = 0.0
+    ready_calls: int | None = None
+    running_calls: int | None = None
 
     @property
     def longest_wait(self) -> float:

@@ -6,7 +6,7 @@ A worker sends its limits, hooks and schedules in the forms that older brokers a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import attrs
@@ -25,6 +25,7 @@ class TaskDeclaration(NamedTuple):
         shared: The names of the limits without a key.
         keyed: The names of the limits with a key.
         watched: For a hook, the task type that it watches.
+        batch_size: The maximum number of tasks in one call.
     """
 
     type: str
@@ -34,6 +35,7 @@ class TaskDeclaration(NamedTuple):
     shared: Sequence[str] = ()
     keyed: Sequence[str] = ()
     watched: str | None = None
+    batch_size: int = 1
 
     def has_key(self, limit: str) -> bool | None:
         """Return whether the task uses a limit with a key, or None if it does not list the limit."""
@@ -71,9 +73,11 @@ class Manifest:
         """Whether the app would behave incorrectly in a cluster that does not store its manifest."""
         return self.publishes_options or any(limit.once for limit in self.limits)
 
-    def to_wire(self, types: Collection[str]) -> list[Any]:
-        """Return ``[tasks, limits, is required]`` for a worker that runs ``types``. Import order has no effect."""
-        tasks = sorted(task for task in self.tasks if task.type in types)
+    def to_wire(self, batch_sizes: Mapping[str, int]) -> list[Any]:
+        """Return a registration's ``manifest`` field, given the batch size of each type that the worker runs."""
+        tasks = sorted(
+            task._replace(batch_size=batch_sizes[task.type]) for task in self.tasks if task.type in batch_sizes
+        )
         if not self.publishes_options:
             tasks = [task._replace(options=None, computed=()) for task in tasks]
         limits = sorted([limit.name, limit.once] for limit in self.limits)

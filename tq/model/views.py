@@ -181,11 +181,13 @@ class QueueSettingsView(TypedDict):
 
 
 class BlockedView(TypedDict, total=False):
-    """The fields of a queue that has blocked tasks (see ``tq/statemachine/blockers/counts.py``)."""
+    """The fields of a queue that has blocked tasks or batches (see ``tq/statemachine/blockers/counts.py``)."""
 
     blocked: int
     oldest_blocked_id: bytes
     oldest_blocked_age_ms: int
+    ready_calls: int
+    running_calls: int
 
 
 class QueueView(BlockedView):

@@ -16,9 +16,7 @@ from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.random import SeededRandom
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    COMPACT_TOMBSTONES_FORMAT,
-)
+from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.views import queries
 from tq.store import keys

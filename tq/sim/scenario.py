@@ -54,9 +54,7 @@ from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.values import ValueReader, ValueWriter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    SIGNAL_START_FORMAT,
-)
+from tq.statemachine.log_formats import SIGNAL_START_FORMAT
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.digest import state_digest

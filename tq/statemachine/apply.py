@@ -34,7 +34,7 @@ from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle, values
 from tq.statemachine.attempts.ready_index import ReadyIndex
-from tq.statemachine.attempts.session_state import load_sessions
+from tq.statemachine.attempts.session_state import Session, load_sessions
 from tq.statemachine.batches.gather import BatchLanes
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import children, pause, promises, run_again, signals, step_log, undo
@@ -45,9 +45,7 @@ from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
-from tq.statemachine.log_formats import (
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.statemachine.manifests import deploys
 from tq.statemachine.manifests.manifest_index import ManifestIndex
 from tq.statemachine.queues import interning_gc, update_settings
@@ -186,6 +184,16 @@ class StateMachine:
     def batch_rules(self, session_id: bytes) -> dict[str, BatchRule]:
         """Return the rules of the task types that a session takes in batches."""
         return self._sessions[session_id].batches if session_id in self._sessions else {}
+
+    def batch_size(self, queue: str, type_: int) -> int:
+        """Return the declared batch size of the type with this number, even if no worker is connected."""
+        name = self._types.names[type_]
+        version = self.manifests.find(name, queue)
+        return 1 if version is None else version.tasks[name].batch_size
+
+    def batch_sessions(self) -> list[Session]:
+        """Return the sessions that may be running batches."""
+        return [session for session in self._sessions.values() if session.batches and session.held_count > 1]
 
     def next_batch_ms(self, session_id: bytes, queues: Iterable[str]) -> int | None:
         """Return the log time from which a session can claim a batch, or None if none of its items is claimable."""

@@ -18,9 +18,7 @@ from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits.key_limit_record import Limit
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
-from tq.statemachine.log_formats import (
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.statemachine.manifests.manifest_index import ManifestIndex
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable

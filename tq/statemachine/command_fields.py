@@ -385,11 +385,12 @@ _is_name: Final = string_between(1, limits.NAME_CHARS_MAX)
 _is_task_declaration: Final = row_of(
     _is_name, _is_name, optional(is_bytes), list_of(_is_name, _NAMED_VALUES_MAX),
     list_of(_is_name, limits.SHARED_LIMITS_MAX), list_of(_is_name, limits.KEYED_LIMITS_MAX), optional(_is_name),
+    integer_between(1, limits.BATCH_ITEMS_MAX),
 )  # fmt: skip
 TaskDeclarations = Annotated[
     list[list[Any]],
     list_of(_is_task_declaration, limits.SESSION_TYPES_MAX),
-    f"must be a list of at most {limits.SESSION_TYPES_MAX} [type, queue, options, computed, shared, keyed, watched]",
+    f"must be a list of at most {limits.SESSION_TYPES_MAX} task declarations",
 ]
 ManifestLimits = Annotated[
     list[list[Any]],

@@ -28,11 +28,7 @@ from tq.statemachine import command_fields as f
 from tq.statemachine import commands
 from tq.statemachine.attempts.error_text import pack_error
 from tq.statemachine.commands import FORMAT_BY_FAIL_LENGTH, Command, JobStart, NotesChange, Report
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    FORMAT,
-    LIMITS_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, FORMAT, LIMITS_FORMAT
 
 
 def decode(array: Any, format_: int = FORMAT) -> Command | TqError:

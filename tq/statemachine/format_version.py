@@ -22,9 +22,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from tq.statemachine.commands import Command
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn

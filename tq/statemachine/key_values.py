@@ -25,9 +25,7 @@ from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, NotesExpire
-from tq.statemachine.log_formats import (
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn

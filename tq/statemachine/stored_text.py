@@ -15,9 +15,7 @@ import attrs
 from tq.errors import TqError
 from tq.model import legacy_text
 from tq.statemachine.duration_format import format_duration
-from tq.statemachine.log_formats import (
-    MESSAGE_CODES_FORMAT,
-)
+from tq.statemachine.log_formats import MESSAGE_CODES_FORMAT
 
 ErrorT = TypeVar("ErrorT", bound=TqError)
 VisibilityCheck = Callable[[bytes], bool] | None

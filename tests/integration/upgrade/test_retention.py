@@ -14,9 +14,7 @@ from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 from tq.broker.offline import read_tasks, restore
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.tasks import tombstones
 from tq.system import RealClock, RealDisk, RealRandom
 

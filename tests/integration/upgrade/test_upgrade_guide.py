@@ -19,9 +19,7 @@ from tests.integration.upgrade.suspended import take_effects
 from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.store import keys, lmdb_file
 from tq.store.tables import Table
 

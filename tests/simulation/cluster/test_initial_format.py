@@ -7,9 +7,7 @@ import pytest
 from tests.simulation.cluster.restoring import restored
 from tests.simulation.cluster.scripting import ScriptClient, started
 from tq.broker.cluster.format_gate import FormatGate
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -8,9 +8,7 @@ from tq.broker.cluster.format_gate import FormatGate
 from tq.sim import retention
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.scenario import play
-from tq.statemachine.log_formats import (
-    COMPACT_TOMBSTONES_FORMAT,
-)
+from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks import tombstones
 
 SEED, DURATION_MS = 1, 3_000

@@ -23,9 +23,7 @@ from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.decode import decode
 from tq.statemachine.durable import signals
 from tq.statemachine.limits import key_limits
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter

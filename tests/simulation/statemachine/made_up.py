@@ -21,9 +21,7 @@ from tq.model.enums import SubmitOutcome
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Claim, Purge, Report, SessionOpen, Submit
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash
 from tq.statemachine.views import queries

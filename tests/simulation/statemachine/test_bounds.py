@@ -22,9 +22,7 @@ from tq.model.enums import Outcome, State
 from tq.statemachine import commands as c
 from tq.statemachine.apply import Settings, StateMachine, encode_entry
 from tq.statemachine.commands import Op, Timer
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
@@ -301,7 +299,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.LIMITS_ACQUIRE: [number_id(1), 3 * limits.FENCE_ORDINALS, 0, [["api", None, draw(st.just(3) | odd)]]],
         Op.LIMITS_SETTLE: [[[number_id(1), 3 * limits.FENCE_ORDINALS, 0, [["api", 7]], False, draw(odd)]]],
         Op.BATCHES_DECLARE: [W1, [["echo", 64, 2_000, draw(st.just(["api"]) | odd)]]],
-        Op.MANIFEST_DECLARE: [W1, [["echo", "default", draw(odd), [], ["api"], [], None]], [["api", True]]],
+        Op.MANIFEST_DECLARE: [W1, [["echo", "default", draw(odd), [], ["api"], [], None, 1]], [["api", True]]],
         Op.HOOKS_REMOVE: ["echo", ["default"]],
         Op.UNDOS_HOLD: [[number_id(1)]],
         Op.LEASES_EXPIRE: [[[number_id(1), 1]]],

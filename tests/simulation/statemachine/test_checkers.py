@@ -21,9 +21,7 @@ from tq.statemachine.batches import gather, halving
 from tq.statemachine.hooks import hook_submit, trigger
 from tq.statemachine.limits import charges
 from tq.statemachine.limits.named_limit import NamedLimit
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import inputs
 from tq.store.memory import MemoryStore

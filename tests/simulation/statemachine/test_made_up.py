@@ -13,9 +13,7 @@ import pytest
 
 import tq
 from tests.simulation.statemachine import made_up
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 
 ADDED = {
     "model/task_options.py": [

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 
+import anyio
 import pytest
 
 from tq import App, Finished, Retry, Snooze, current, group, limits, step
@@ -334,6 +335,26 @@ def test_resume_wakes_the_calls_that_paused_the_limit(broker, caller):
     broker.client.resume_limit("requests")
     broker.advance(10)
     assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 3
+
+
+@pytest.mark.parametrize(("slots", "calls"), [(None, 4), (99, 4), (2, 2)])
+def test_queue_counts_the_calls_of_batch_items_even_without_workers(broker, slots, calls):
+    app = App()
+
+    @app.batch_task(name="embed", size=16, limits=[app.limit("slots", concurrency=slots)] if slots else [])
+    async def embed(texts: list[str]) -> None:
+        await anyio.sleep(30)
+
+    start(broker, embed).stop()
+    embed.submit_many([("text",)] * 60)
+    broker.client.submit("other")
+    broker.advance(5)
+    (queue,) = broker.client.queues()
+    assert (queue.ready_calls or queue.pending_total - queue.blocked) == calls + 1
+    start(broker, embed, concurrency=2)
+    broker.advance(5)
+    (queue,) = broker.client.queues()
+    assert (queue.running, queue.running_calls) == (32, 2)
 
 
 # ---- Hooks ----

@@ -657,9 +657,9 @@ CASES: list[tuple[Message, str]] = [
         "00000007 ae 831819182af6",
     ),
     (
-        m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], manifest=[[["echo", "a", None, [], [], [], None]], [], False]),
-        "00000034 06 8a0250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f6f6f6838187646563686f6161f680"
-        "8080f680f4",
+        m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], manifest=[[["echo", "a", None, [], [], [], None, 1]], [], False]),
+        "00000035 06 8a0250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f6f6f6838188646563686f6161f680"
+        "8080f60180f4",
     ),
     (
         m.HeartbeatReply(13, [], [], False, wants_manifest=True),

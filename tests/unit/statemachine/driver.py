@@ -8,9 +8,7 @@ from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries

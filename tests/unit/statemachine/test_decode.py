@@ -15,9 +15,7 @@ from tq.model import cbor
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Command, Op
 from tq.statemachine.decode import decode, encode
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 
 OPERATION = b"operation-------"
 SECRET: list[object] = ["sha256", bytes(32)]
@@ -91,7 +89,7 @@ EXAMPLES: list[Command] = [
     c.BatchesDeclare(SESSION, [["embed", 64, 2_000, ["api"]]]),
     c.HooksDeclare(SESSION, [["echo", ["default"], ["dead"], b"spec"]]),
     c.HooksRemove("echo", ["default"]),
-    c.ManifestDeclare(SESSION, [["echo", "mail", b"spec", ["rate_key"], ["api"], [], None]], [["api", False]]),
+    c.ManifestDeclare(SESSION, [["echo", "mail", b"spec", ["rate_key"], ["api"], [], None, 1]], [["api", False]]),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),
     c.NotesExpire(500),
 ]

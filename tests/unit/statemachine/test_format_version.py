@@ -16,12 +16,7 @@ from tq.statemachine import commands as c
 from tq.statemachine import format_version, log_formats
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.decode import encode
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    FORMAT,
-    SCHEDULED_OPTIONS_FORMAT,
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, FORMAT, SCHEDULED_OPTIONS_FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.views.filters import Filter
 from tq.store import keys
 from tq.store.tables import Table

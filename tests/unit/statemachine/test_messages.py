@@ -17,11 +17,7 @@ from tq.statemachine import commands as c
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    LIMITS_FORMAT,
-    MESSAGE_CODES_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, LIMITS_FORMAT, MESSAGE_CODES_FORMAT
 from tq.statemachine.views import failures, queries
 from tq.store.tables import Table
 

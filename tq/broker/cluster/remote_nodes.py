@@ -20,9 +20,7 @@ from tq.model.chart_data import NodeHistory
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_STATUS
 from tq.statemachine.commands import KeyCreate
 from tq.statemachine.format_version import load
-from tq.statemachine.log_formats import (
-    MEMBERSHIP_FORMAT,
-)
+from tq.statemachine.log_formats import MEMBERSHIP_FORMAT
 
 
 class RemoteNodes:

@@ -23,9 +23,7 @@ from tq.model.task_spec import Spec
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.durable import mailbox, signals
-from tq.statemachine.log_formats import (
-    SIGNALS_FORMAT,
-)
+from tq.statemachine.log_formats import SIGNALS_FORMAT
 from tq.statemachine.views import queries
 
 

@@ -41,9 +41,7 @@ from tq.broker.replica.replica import Replica
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import EventKind
 from tq.statemachine import commands
-from tq.statemachine.log_formats import (
-    MEMBERSHIP_FORMAT,
-)
+from tq.statemachine.log_formats import MEMBERSHIP_FORMAT
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 

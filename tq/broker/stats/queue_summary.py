@@ -10,7 +10,8 @@ A refresh runs in chunks. Every waiting caller advances it, so it never depends 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from typing import Final, cast
 
 import attrs
@@ -20,6 +21,7 @@ from tq.broker.replica.replica import Replica
 from tq.model import cbor
 from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.batches.running_calls import count_running_calls
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
 from tq.statemachine.limits.gates import Gates
@@ -76,6 +78,7 @@ class QueueSummaryCache:
         # (row, row as CBOR) by queue name. The age of the oldest ready task is 0 here, and each refresh fills it in.
         self._queues: SortedDict = SortedDict()
         self._blocked = BlockedTasks()
+        self._batched: set[str] = set()  # The manifests' batch types, which every change of a manifest replaces.
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
         self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
@@ -131,6 +134,9 @@ class QueueSummaryCache:
             self._names.clear()
             self._queues.clear()
             self._blocked = BlockedTasks()
+        if (batched := machine.manifests.batched) is not self._batched and (batched or self._batched):
+            self._batched = batched
+            self._changed_queues.update(self._names)
         self._changed_queues |= machine.take_changed_queues() | self._blocked.limited_queues
         return self._changed_queues
 
@@ -177,12 +183,17 @@ class QueueSummaryCache:
         for page in queries.queue_pages(self._applier.txn, 0, queues):
             for queue, counts in page:
                 pending = count_in_state(counts, "pending")
-                gates = self._applier.machine.gates(self._log_time.now_ms())
-                blocked = self._blocked.measure(self._applier.txn, queue, pending, gates)
+                machine, txn = self._applier.machine, self._applier.txn
+                batch_size = partial(machine.batch_size, counts["name"]) if self._batched else None
+                blocked = self._blocked.measure(txn, queue, pending, machine.gates(self._log_time.now_ms()), batch_size)
+                if self._batched and (running := counts["running"]) > 1:
+                    sessions = [session for session in machine.batch_sessions() if counts["name"] in session.queues]
+                    if (calls := count_running_calls(txn, queue, running, sessions)) < running:
+                        blocked["running_calls"] = calls
                 row = cast(QueueView, {**blocked, **counts})  # In this order, the age remains the last field.
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)
-                if queue in self._blocked.limited_queues:
+                if queue in self._blocked.limited_queues or "running_calls" in row:
                     yield
             yield
         for removed in self._blocked.limited_queues.difference(self._names):
@@ -207,18 +218,23 @@ class BlockedTasks:
         self.limited_queues: set[int] = set()
         self._searches: dict[int, _Search] = {}
 
-    def measure(self, txn: ReadTxn, queue: int, pending: int, gates: Gates) -> BlockedView:
+    def measure(
+        self, txn: ReadTxn, queue: int, pending: int, gates: Gates, batch_size: Callable[[int], int] | None
+    ) -> BlockedView:
         """Return the fields about blocked tasks for a queue's row, which shows ``pending`` tasks."""
         now_ms = gates.now_ms
-        blocked = count_blocked(txn, queue, gates) if pending else None
+        blocked = count_blocked(txn, queue, gates, batch_size) if pending else None
+        view: BlockedView = {}
+        if batch_size is not None and blocked is not None and blocked.ready_calls < pending - blocked.tasks:
+            view["ready_calls"] = blocked.ready_calls
         if blocked is None or not blocked.is_limited:
             self.forget(queue)
-            return {}
+            return view
         self.limited_queues.add(queue)
         if not blocked.tasks:
-            return {}
+            return view
         # The row may have been read a few log entries earlier.
-        view: BlockedView = {"blocked": min(blocked.tasks, pending)}
+        view["blocked"] = min(blocked.tasks, pending)
         search = self._searches.get(queue) or self._searches.setdefault(queue, _Search(OldestBlocked(queue), 0))
         due_keys = min((now_ms - search.searched_ms) * SEARCH_KEYS_PER_S // 1000, SEARCH_KEYS_MAX)
         search.searched_ms = now_ms

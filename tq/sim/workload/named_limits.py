@@ -166,7 +166,7 @@ def _build_manifest(version: int) -> list[Any]:
     """Return the manifest of one version of the workers' app. Each publishes another timeout."""
     options = encode(Spec(bytes(16), TYPE, b"", QUEUES[0], timeout_ms=2_001 + version))
     limits = [LimitDeclaration(name, value.kind, str(value)) for name, value in LIMITS.items()]
-    return Manifest([TaskDeclaration(TYPE, QUEUES[0], options)], limits, publishes_options=True).to_wire([TYPE])
+    return Manifest([TaskDeclaration(TYPE, QUEUES[0], options)], limits, publishes_options=True).to_wire({TYPE: 1})
 
 
 def _ignore(_reply: Any) -> None:

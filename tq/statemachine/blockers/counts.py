@@ -15,10 +15,12 @@ opens with time.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from tq.model.enums import State
 from tq.model.named_limits import LimitKind
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, type_of
 from tq.statemachine.blockers.find import check_queue
 from tq.statemachine.limits import key_limit_record, queue_capacity
 from tq.statemachine.limits.gated_lanes import GatedLane
@@ -46,11 +48,13 @@ class Blocked(NamedTuple):
         lines: Prefixes of READY keys. Each selects tasks that are claimable now or later, but have blocked tasks among
             or behind them.
         is_limited: Whether the queue's own counters do not determine the count, which can then change with time.
+        ready_calls: The number of calls that would run the ready tasks.
     """
 
     tasks: int
     lines: list[bytes]
     is_limited: bool
+    ready_calls: int = 0
 
 
 class _Head(NamedTuple):
@@ -58,8 +62,8 @@ class _Head(NamedTuple):
     limit_ids: KeyLimitIds
 
 
-def count_blocked(txn: ReadTxn, queue: int, gates: Gates) -> Blocked:
-    """Count a queue's blocked tasks at the time of ``gates``."""
+def count_blocked(txn: ReadTxn, queue: int, gates: Gates, batch_size: Callable[[int], int] | None = None) -> Blocked:
+    """Count a queue's blocked tasks at the time of ``gates``. ``batch_size`` takes the number of a task type."""
     settings, now_ms = queue_settings.read(txn, queue), gates.now_ms
     queue_prefix, pending = keys.U32.pack(queue), _count_state(txn, queue, State.PENDING)
     capacity = check_queue(txn, queue, settings, now_ms)
@@ -82,6 +86,12 @@ def count_blocked(txn: ReadTxn, queue: int, gates: Gates) -> Blocked:
     if in_closed_lanes < claimable < pending:
         ready_by_lane, lines = _count_startable(txn, _sample_heads(txn, queue_prefix), settings, running, gates)
     ready = claimable + ready_by_lane.total()
+    joined = 0  # The ready items that need no call of their own.
+    if batch_size is not None:
+        for key, value in scan(txn, Table.COUNTS, keys.ready_counts(queue)):
+            (_prefix, _queue, number), count = keys.COUNT_READY.unpack(key), keys.unpack_u64(value)
+            if count and not number & NEEDS_LIMITS:
+                joined += count - _count_calls(count, batch_size(type_of(number)))
     taken: Counter[tuple[str, ...]] = Counter()  # Lanes with the same shared limits share their capacity.
     for lane in gated:
         in_lane = ready_by_lane[lane.number] + claimable_by_lane[lane.number]
@@ -89,14 +99,21 @@ def count_blocked(txn: ReadTxn, queue: int, gates: Gates) -> Blocked:
         if allowed:
             allowed = max(0, max(allowed, _running_at_rates(lane, gates)) - taken[lane.shared])
         taken[lane.shared] += min(allowed, in_lane)
+        if batch_size is not None and in_lane:
+            joined += max(0, min(allowed, in_lane) - _count_calls(in_lane, batch_size(type_of(lane.base))))
         if allowed < in_lane:
             ready -= in_lane - allowed
             lines.append(keys.READY_PAIR.pack(queue, lane.number))
     ready = min(ready, pending)
+    calls = max(1, ready - joined)
     if capacity < ready:
         ready, lines = capacity, [queue_prefix]
     is_limited = claimable < pending or capacity < queue_capacity.UNLIMITED or bool(gated)
-    return Blocked(pending - ready, lines, is_limited)
+    return Blocked(pending - ready, lines, is_limited, min(ready, calls))
+
+
+def _count_calls(items: int, batch_size: int) -> int:
+    return -(-items // batch_size)
 
 
 def _running_at_rates(lane: GatedLane, gates: Gates) -> int:

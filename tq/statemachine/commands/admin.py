@@ -8,11 +8,7 @@ import attrs
 
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op, Timer
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    FINISHED_BYTES_FORMAT,
-    FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, FINISHED_BYTES_FORMAT, FORMAT
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
 

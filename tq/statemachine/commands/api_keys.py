@@ -6,9 +6,7 @@ import attrs
 
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
-from tq.statemachine.log_formats import (
-    SCHEDULE_PERMISSION_FORMAT,
-)
+from tq.statemachine.log_formats import SCHEDULE_PERMISSION_FORMAT
 
 
 @attrs.frozen

@@ -9,11 +9,7 @@ import attrs
 from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    PROMISE_GROUPS_FORMAT,
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, PROMISE_GROUPS_FORMAT, WORKFLOW_RULES_FORMAT
 
 
 @attrs.frozen

@@ -25,9 +25,7 @@ from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.durable import earlier_runs, references, step_copy, step_log, suspend
-from tq.statemachine.log_formats import (
-    RUN_REFERENCES_FORMAT,
-)
+from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task

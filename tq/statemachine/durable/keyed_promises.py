@@ -14,9 +14,7 @@ from typing import Final
 from tq import limits
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import (
-    KEYED_PROMISES_FORMAT,
-)
+from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import TIME_BYTES, pack_time
 from tq.statemachine.tasks.task import Task

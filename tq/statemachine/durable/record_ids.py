@@ -10,9 +10,7 @@ from typing import Final
 
 from tq import limits
 from tq.model import cbor
-from tq.statemachine.log_formats import (
-    RUN_REFERENCES_FORMAT,
-)
+from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
 
 IDS_MAX: Final = 1_000
 """How many IDs of one record are tracked. The other tasks of a larger batch are retained only by ``kept_for``."""

@@ -31,10 +31,7 @@ from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import cancelled_children, record_ids
-from tq.statemachine.log_formats import (
-    REFERENCES_FORMAT,
-    RUN_REFERENCES_FORMAT,
-)
+from tq.statemachine.log_formats import REFERENCES_FORMAT, RUN_REFERENCES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task

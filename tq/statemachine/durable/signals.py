@@ -25,10 +25,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, Signal, Submit
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.mailbox import Message
-from tq.statemachine.log_formats import (
-    SIGNAL_START_FORMAT,
-    SIGNALS_FORMAT,
-)
+from tq.statemachine.log_formats import SIGNAL_START_FORMAT, SIGNALS_FORMAT
 from tq.statemachine.tasks import retry_purge, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found

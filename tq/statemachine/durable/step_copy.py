@@ -21,10 +21,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import record_ids, references, step_log
 from tq.statemachine.durable.pending_copy import FILLER, PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import (
-    SLICED_STEP_COPY_FORMAT,
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import SLICED_STEP_COPY_FORMAT, SMALL_SLICES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.store import keys

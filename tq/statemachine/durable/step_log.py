@@ -36,10 +36,7 @@ from tq.statemachine.attempts import values
 from tq.statemachine.commands import Remember
 from tq.statemachine.durable import mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-    VALUES_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT, VALUES_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys

@@ -31,9 +31,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer, UndosHold
 from tq.statemachine.durable import step_log
-from tq.statemachine.log_formats import (
-    UNDO_HOLD_FORMAT,
-)
+from tq.statemachine.log_formats import UNDO_HOLD_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group

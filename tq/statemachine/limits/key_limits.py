@@ -65,9 +65,7 @@ from tq.statemachine.limits.key_limit_record import (
     read_limit,
 )
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
-from tq.statemachine.log_formats import (
-    FAIR_LIMITS_FORMAT,
-)
+from tq.statemachine.log_formats import FAIR_LIMITS_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
 from tq.statemachine.workflows import inputs

@@ -24,6 +24,7 @@ class ManifestIndex:
         by_type: The versions that have each task type, in the same order.
         limits: The ``once`` flag of each limit that a version declares.
         published: The task types for which a version publishes options.
+        batched: The task types that a version runs in batches.
         rekeyed: The task types for which a deploy has added or removed the key of a limit.
     """
 
@@ -46,6 +47,7 @@ class ManifestIndex:
         self.versions = {version.digest: version for version in ordered}
         self.limits = {name: once for version in reversed(ordered) for name, once in version.limits.items()}
         self.published = {type_ for version in ordered for type_ in version.options if type_ in version.tasks}
+        self.batched = {type_ for version in ordered for type_, task in version.tasks.items() if task.batch_size > 1}
         self.rekeyed = {type_ for version in ordered for type_, _limit in version.rekeyed_ms}
         self.by_type: dict[str, list[Version]] = {}
         for version in ordered:

@@ -63,9 +63,7 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
-from tq.statemachine.log_formats import (
-    SCHEDULED_OPTIONS_FORMAT,
-)
+from tq.statemachine.log_formats import SCHEDULED_OPTIONS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t

@@ -27,9 +27,7 @@ from tq.model.enums import FINAL_STATES, JOB_CANCEL, JOB_OPERATIONS, JOB_RETRY, 
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import JobBegin, JobStart, JobStep, JobStop, Op
 from tq.statemachine.durable import undo
-from tq.statemachine.log_formats import (
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
@@ -192,8 +190,8 @@ def step_job(ctx: ApplyContext, command: JobStep) -> object:
     matcher = Matcher(
         ctx.txn,
         Filter.from_command(job.filter),
-        can_interrupt=ctx.state_format >= SMALL_SLICES_FORMAT
-        and job.by is not None,  # A legacy job has no room for it.
+        # A legacy job has no room for the position.
+        can_interrupt=ctx.state_format >= SMALL_SLICES_FORMAT and job.by is not None,
         resume=None if job.interrupted is None else SearchPosition(*job.interrupted),
     )
     # No task can match the filter.

@@ -49,10 +49,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits, task_limits
-from tq.statemachine.log_formats import (
-    MANIFESTS_FORMAT,
-    SMALL_SLICES_FORMAT,
-)
+from tq.statemachine.log_formats import MANIFESTS_FORMAT, SMALL_SLICES_FORMAT
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import debounce, tombstones, unique_ttl

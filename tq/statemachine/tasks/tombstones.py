@@ -27,9 +27,7 @@ from tq.model import cbor
 from tq.model.enums import State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    COMPACT_TOMBSTONES_FORMAT,
-)
+from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks.record_blocks import TIME_BYTES, RecordBlocks, pack_time
 from tq.store import keys
 from tq.store.tables import Table

@@ -25,9 +25,7 @@ from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
-from tq.statemachine.log_formats import (
-    END_ERRORS_FORMAT,
-)
+from tq.statemachine.log_formats import END_ERRORS_FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t

@@ -27,9 +27,7 @@ from tq.statemachine import format_version
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
-from tq.statemachine.log_formats import (
-    END_ERRORS_FORMAT,
-)
+from tq.statemachine.log_formats import END_ERRORS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.failures import error_location

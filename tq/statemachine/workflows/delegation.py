@@ -19,9 +19,7 @@ from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.durable import undo
-from tq.statemachine.log_formats import (
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task

@@ -27,9 +27,7 @@ from tq.statemachine.commands import DependentsStep
 from tq.statemachine.durable import suspension_record
 from tq.statemachine.durable.suspension_record import is_suspended
 from tq.statemachine.limits import task_limits
-from tq.statemachine.log_formats import (
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.id_resolution import with_resolved_parents

@@ -36,9 +36,7 @@ from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.results import NO_QUEUE, NO_TYPE
 from tq.statemachine.tasks.task import IN_GROUP, Membership, Task
 from tq.statemachine.workflows.group_record import (

@@ -21,9 +21,7 @@ from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import undo, undo_submit
-from tq.statemachine.log_formats import (
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import cancel, retention, retry_purge, tombstones
 from tq.statemachine.tasks.task import FINISHED_STATES
 from tq.statemachine.tasks.transitions import (

@@ -29,9 +29,7 @@ from tq.model.task_spec import Inputs
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts.feature_queues import NEEDS_DURABLE, NEEDS_INPUTS, NEEDS_STEPS
 from tq.statemachine.durable import step_log, suspension_record
-from tq.statemachine.log_formats import (
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group

@@ -32,9 +32,7 @@ from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import (
-    RUN_REFERENCES_FORMAT,
-)
+from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms

@@ -20,10 +20,7 @@ from tq.model.enums import EventKind, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.model.task_spec import Spec, check_name
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import (
-    PROMISE_GROUPS_FORMAT,
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import PROMISE_GROUPS_FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.id_resolution import IdResolver

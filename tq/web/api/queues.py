@@ -90,7 +90,8 @@ class Scale:
     """The amount of work, for autoscalers.
 
     ``backlog`` is the sum of ready and running tasks. Pending tasks that a limit or a pause keeps from starting are
-    ``blocked`` instead of ``ready``, because more workers would not help them.
+    ``blocked`` instead of ``ready``, because more workers would not help them. The ready or running items of a batch
+    count as one.
     """
 
     backlog: int
@@ -111,6 +112,7 @@ async def get_scale(
     selected = [info for info in await context.client.queues() if info.name in queue]
     # Brokers before 0.5.0 do not count the tasks of a paused queue as blocked.
     counts = [(info, 0 if info.settings.paused else info.pending_total - info.blocked) for info in selected]
-    ready, running = sum(count for _info, count in counts), sum(info.running for info in selected)
+    ready = sum(info.ready_calls or count for info, count in counts)
+    running = sum(info.running_calls or info.running for info in selected)
     oldest_s = max((info.oldest_ready_age for info, count in counts if count), default=0.0)
-    return Scale(ready + running, ready, running, oldest_s, sum(info.pending_total for info in selected) - ready)
+    return Scale(ready + running, ready, running, oldest_s, sum(info.pending_total - count for info, count in counts))

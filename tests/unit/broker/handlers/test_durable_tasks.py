@@ -10,9 +10,7 @@ from tq.broker.cluster.format_gate import FormatGate
 from tq.errors import TqError, Unsupported
 from tq.model.positions import GRANT_FENCE
 from tq.protocol import messages as m
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT
 from tq.testing import memory_broker
 
 

@@ -15,9 +15,7 @@ from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsup
 from tq.model import cbor
 from tq.sim.clock import VirtualClock
 from tq.statemachine.commands import Checkpoint, Op, SessionClose, SessionOpen, SubmitGroups
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 
 
 class Log:

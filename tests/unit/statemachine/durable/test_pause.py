@@ -16,9 +16,7 @@ from tq.model.task_spec import UNIQUE_PENDING
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause, pause_record, step_log
-from tq.statemachine.log_formats import (
-    DURABLE_FORMAT,
-)
+from tq.statemachine.log_formats import DURABLE_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 

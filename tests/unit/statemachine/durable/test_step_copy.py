@@ -11,9 +11,7 @@ from tq.model.enums import Feature
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_copy, step_log
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 

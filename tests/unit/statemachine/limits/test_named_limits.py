@@ -14,9 +14,7 @@ from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.limits.gates import Gates
-from tq.statemachine.log_formats import (
-    LIMITS_FORMAT,
-)
+from tq.statemachine.log_formats import LIMITS_FORMAT
 
 ONE_PER_SECOND = ("rate", "3600/h burst 1")
 ONE_SLOT = ("concurrency", "1")

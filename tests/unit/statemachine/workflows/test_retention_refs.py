@@ -13,9 +13,7 @@ from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 

@@ -15,10 +15,7 @@ from tq.errors import Backpressure, NotLeader, TqError
 from tq.statemachine import key_values
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Command, DependentsStep, FinishedBytesSet, FormatUpgrade, JobStep, NotesExpire
-from tq.statemachine.log_formats import (
-    FORMAT,
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.statemachine.views.job_slices import slice_limit

@@ -22,9 +22,7 @@ from tq.sim.random import SeededRandom
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.durable import mailbox
-from tq.statemachine.log_formats import (
-    FORMAT,
-)
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.store.memory import MemoryStore

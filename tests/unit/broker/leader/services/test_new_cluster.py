@@ -9,11 +9,7 @@ from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import (
-    FINISHED_BYTES_FORMAT,
-    FORMAT,
-    WORKFLOW_RULES_FORMAT,
-)
+from tq.statemachine.log_formats import FINISHED_BYTES_FORMAT, FORMAT, WORKFLOW_RULES_FORMAT
 
 
 def test_new_cluster_starts_with_the_newest_format() -> None:
