@@ -4,13 +4,13 @@ To use Django's task framework, add these settings and run ``manage.py tq_worker
 
 ```python
 INSTALLED_APPS = [..., "tq.contrib.django"]
-TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"brokers": "127.0.0.1:7379"}}}
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"enqueue_on_commit": True}}}
 ```
 
 For the tasks of an ``App``, ``on_commit`` submits a task after the current transaction commits, and ``Connections``
 manages the worker's database connections.
 
-Requires Django 5.2 or newer. Before Django 6.0, the task framework is the package ``django-tasks``.
+Requires Django 5.2 or newer. Before Django 6.0, the task framework is the package ``django-tasks`` 0.9 or newer.
 """
 
 from __future__ import annotations

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from functools import cache
 from typing import Any, Final
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.utils import timezone
 
 from tq.app.call_limits import to_uses
 from tq.app.options import check_names
+from tq.client.operations.outbox import current_outbox
 from tq.client.specs import TaskSpec
 from tq.contrib.django import task_options
-from tq.contrib.django.framework import backends_base, base, exceptions, signals
+from tq.contrib.django.framework import backends_base, base, create_result, exceptions, signals
 from tq.contrib.django.handlers import DjangoApp
 from tq.contrib.django.results import build_task_result, get_enqueue_time
 from tq.contrib.django.task_encoding import JSON, build_headers, to_json, translate_priority
@@ -43,7 +47,8 @@ class TqBackend(Base):  # type: ignore[misc]
 
     - ``brokers``, ``api_key``, ``tls``, ``ca_file``, ``insecure``, ``timeout`` and ``unreachable_timeout`` are passed
       to ``tq.App``.
-    - ``enqueue_on_commit`` delays a task enqueued inside a transaction until the commit. Defaults to False.
+    - ``enqueue_on_commit`` delays a task enqueued inside a transaction until the commit. If it is not set, the task
+      is submitted immediately, and the first such task logs a warning.
     - ``task`` is a dictionary of default tq options. ``tq.contrib.django.options`` overrides them for one task.
 
     Attributes:
@@ -57,8 +62,6 @@ class TqBackend(Base):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        # With this option, a task is submitted only if the current database transaction commits.
-        self._enqueue_on_commit = bool(self.options.get("enqueue_on_commit", False))
         self.app = self._get_app()
 
     def _get_app(self) -> DjangoApp:
@@ -89,7 +92,7 @@ class TqBackend(Base):  # type: ignore[misc]
         """
         self.validate_task(task)
         id = self.app.client.new_ids(1)[0]
-        result = base.TaskResult(
+        result = create_result(
             task=task,
             id=id,
             status=base.TaskResultStatus.READY,
@@ -125,11 +128,28 @@ class TqBackend(Base):  # type: ignore[misc]
             signals.task_enqueued.send(type(self), task_result=result)
             return result
 
-        # The task is submitted only if the current transaction commits, so return the result that was built in advance.
-        if self._enqueue_on_commit:
-            submit_after_commit(submit)
-            return result
+        # Inside a transaction, the submission comes later, so the caller gets the result that was built in advance.
+        if self._waits_for_commit(task):
+            results = [result]
+            submit_after_commit(lambda: results.append(submit()))
+            return results[-1]
         return submit()
+
+    def _waits_for_commit(self, task: Any) -> bool:
+        """Return whether to submit a task only after the commit, and warn if the settings leave that open."""
+        # django-tasks 0.9 has its own option of this name, on both the task and the backend.
+        name = "enqueue_on_commit"
+        for choice in (getattr(task, name, None), self.options.get(name), getattr(self, name, None)):
+            if choice is not None:
+                return bool(choice)
+        is_in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
+        if is_in_transaction and current_outbox() is None:
+            _warn_once_about_transaction(self.alias)
+        return False
+
+    def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
+        """Reject task metadata, which only django-tasks 0.11 has."""
+        raise NotImplementedError("tq does not store task metadata. Report progress with `tq.current().progress()`")
 
     def get_result(self, result_id: str) -> Any:
         """Return the ``TaskResult`` for a task ID. Raises ``TaskResultDoesNotExist`` if there is no such task."""
@@ -147,6 +167,15 @@ class TqBackend(Base):  # type: ignore[misc]
             _ = self.app.client
         except TqError as error:
             yield checks.Error(f"TASKS[{self.alias!r}]: {error.message}", id="tq.E001")
+
+
+@cache
+def _warn_once_about_transaction(alias: str) -> None:
+    logging.getLogger(__name__).warning(
+        "tq: a task was enqueued inside a transaction, so it may start before the data is committed. Set "
+        "TASKS[%r]['OPTIONS']['enqueue_on_commit'] to True, or to False if that is intended",
+        alias,
+    )
 
 
 def _make_aware(moment: datetime | None) -> datetime | None:

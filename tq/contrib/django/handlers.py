@@ -18,7 +18,7 @@ from tq.app.definition import BadArguments
 from tq.app.options import make_permanence_check
 from tq.client.specs import Retry
 from tq.contrib.django.connections import Connections
-from tq.contrib.django.framework import base, framework, signals
+from tq.contrib.django.framework import SUCCESSFUL, base, create_result, framework, signals
 from tq.contrib.django.results import get_enqueue_time
 from tq.contrib.django.task_encoding import (
     JSON,
@@ -169,7 +169,7 @@ class TaskRunner:
         # ``context.attempt`` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()
-        return base.TaskResult(
+        return create_result(
             task=apply_submit_options(self._task, self._alias, context.queue, context.headers),
             id=context.id,
             status=base.TaskResultStatus.RUNNING,
@@ -201,9 +201,7 @@ class TaskRunner:
         except (TypeError, ValueError) as error:  # A retry would return the same value, so mark the error as permanent.
             error.is_result_serialization_error = True  # type: ignore[union-attr]
             raise
-        set_frozen_fields(
-            result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=normalized
-        )
+        set_frozen_fields(result, status=SUCCESSFUL, finished_at=timezone.now(), _return_value=normalized)
         return data
 
     def _record_final_failure(self, result: Any, context: Context, error: BaseException) -> bool:

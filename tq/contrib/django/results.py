@@ -13,14 +13,14 @@ from django.conf import settings
 from django.utils import timezone
 
 from tq.client.models import TaskInfo
-from tq.contrib.django.framework import base, exceptions
+from tq.contrib.django.framework import SUCCESSFUL, base, create_result, exceptions
 from tq.contrib.django.task_encoding import apply_submit_options, decode_arguments, find_task, set_frozen_fields
 from tq.errors import InvalidRequest
 
 Status: Final = base.TaskResultStatus
 STATUSES: Final[Mapping[str, Any]] = {
     "waiting": Status.READY, "scheduled": Status.READY, "pending": Status.READY, "running": Status.RUNNING,
-    "completed": Status.SUCCESSFUL,
+    "completed": SUCCESSFUL,
 }  # fmt: skip
 """Django's status for each tq state. Any other state is FAILED."""
 ERRORS_BY_STATE: Final = {"cancelled": "tq.TaskCancelled", "expired": "tq.TaskExpired", "skipped": "tq.TaskSkipped"}
@@ -44,7 +44,7 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
     except InvalidRequest as error:
         raise exceptions.TaskResultDoesNotExist(f"cannot read task {info.id}: {error.message}") from error
     status = STATUSES.get(info.state, Status.FAILED)
-    if status == Status.SUCCESSFUL and info.result is None:
+    if status == SUCCESSFUL and info.result is None:
         raise exceptions.TaskResultDoesNotExist(
             f"task {info.id} completed, but its result has expired. To keep results longer, raise result_ttl"
         )
@@ -56,7 +56,7 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
     if info.state == "running":
         starts.append(info.started_at)
         workers.append(info.worker or "")
-    result = base.TaskResult(
+    result = create_result(
         task=apply_submit_options(task, alias, info.queue, info.headers),
         id=info.id,
         status=status,

@@ -14,7 +14,7 @@ from django.db import transaction
 from tests.unit.contrib.django_site import TASKS
 from tq import App, InvalidRequest, Retry
 from tq.contrib.django import TqBackend, options
-from tq.contrib.django.framework import base, exceptions, framework, signals
+from tq.contrib.django.framework import SUCCESSFUL, base, exceptions, framework, signals
 from tq.testing import MemoryBroker, memory_broker
 
 task: Any = framework.task
@@ -88,7 +88,7 @@ def test_task_runs_under_its_django_name(worker: MemoryBroker) -> None:
     assert (info.type, info.queue, info.priority) == (f"{__name__}.add", "mail", 50)
     assert (info.payload, info.content_type) == (b'{"args":[2],"kwargs":{"b":3}}', "application/json")
     ended(worker, result)
-    assert (result.status, result.return_value, result.attempts, result.errors) == ("SUCCESSFUL", 5, 1, [])
+    assert (result.status, result.return_value, result.attempts, result.errors) == (SUCCESSFUL, 5, 1, [])
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
     again = add.get_result(result.id)
     assert again == result
@@ -198,6 +198,25 @@ def test_enqueue_on_commit_waits_for_the_transaction(broker: MemoryBroker) -> No
         assert len(broker.client.list(type=add.enqueue(1).task.module_path).tasks) == 1, "the default is at once"
     result.refresh()
     assert result.status == base.TaskResultStatus.READY
+
+
+@pytest.mark.parametrize(("choice", "warnings"), [(None, 1), (False, 0), (True, 0)])
+def test_enqueue_in_a_transaction_warns_once_unless_configured(
+    broker: MemoryBroker, caplog: pytest.LogCaptureFixture, choice: bool | None, warnings: int
+) -> None:
+    backend = TqBackend(f"warns-{choice}", {"OPTIONS": {} if choice is None else {"enqueue_on_commit": choice}})
+    broker.use(backend.app)
+    backend.enqueue(add, [1], {})
+    assert "enqueue_on_commit" not in caplog.text
+    with transaction.atomic():
+        backend.enqueue(add, [1], {})
+        backend.enqueue(add, [2], {})
+    assert caplog.text.count("enqueue_on_commit") == warnings
+
+
+def test_enqueue_on_commit_returns_the_existing_duplicate_outside_a_transaction(broker: MemoryBroker) -> None:
+    on_commit = send_receipt.using(backend="on_commit")
+    assert on_commit.enqueue(1).id == on_commit.enqueue(1).id
 
 
 def test_settings_are_validated(broker: MemoryBroker) -> None:
