@@ -83,8 +83,11 @@ def submit_after_commit(submit: Callable[[], Any], using: str | None = None, *, 
         with use_outbox(outbox):
             submit()
         return
-    is_in_transaction = transaction.get_connection(using).in_atomic_block
-    transaction.on_commit(submit, using=using, robust=robust and is_in_transaction)
+    database = transaction.get_connection(using)
+    if database.connection is None and not database.in_atomic_block and database.settings_dict["AUTOCOMMIT"]:
+        submit()  # Django would open a connection only to find that it has no transaction.
+    else:
+        transaction.on_commit(submit, using=using, robust=robust and database.in_atomic_block)
 
 
 def find_outbox(using: str | None) -> TransactionOutbox | None:
