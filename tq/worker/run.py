@@ -35,6 +35,7 @@ from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.log import configure_logging, warn_missing_capability
 from tq.worker.logger import get_log, pinned_logger
 from tq.worker.process_state.green_threads import blame_green_patches
+from tq.worker.process_state.image_volume import warn_about_code_in_volume
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.settings import WorkerSettings
 from tq.worker.worker import CLOSE_TIMEOUT_S, STOP_TIMEOUT_S, Worker
@@ -186,6 +187,7 @@ def run_once(
         options = attrs.evolve(options, brokers=choose_default_brokers(options.brokers, environ, os.environ))
     if metrics is None:
         warn_if_metrics_were_set(environ, os.environ)
+    warn_about_code_in_volume()
     probe_capabilities(warn_missing_capability)  # After loading, because the app may patch a library.
     random = RealRandom()
     app_queues = default_queues(loaded.app)
