@@ -47,10 +47,16 @@ def find_template(ctx: ApplyContext, task: Task) -> bytes | None:
 
 def schedule(ctx: ApplyContext, watched_id: bytes, template: bytes, wait_ms: int) -> None:
     """Have a hook submitted after ``wait_ms``. The caller must have paused the watched task's retention."""
+    id = set_timer(ctx, watched_id, template, wait_ms)
+    ctx.txn.put(Table.KEYS, keys.input_consumer(watched_id, id), b"")
+
+
+def set_timer(ctx: ApplyContext, watched_id: bytes, template: bytes, wait_ms: int) -> bytes:
+    """Set a hook's timer without retaining the watched task, and return the hook's ID."""
     id = _new_id(ctx, watched_id)
     ctx.txn.put(Table.KEYS, keys.pending_hook(id), watched_id + template)
-    ctx.txn.put(Table.KEYS, keys.input_consumer(watched_id, id), b"")
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.HOOK, ctx.time_ms + wait_ms, id), b"")
+    return id
 
 
 def awaits_hook(ctx: ApplyContext, id: bytes) -> bool:
