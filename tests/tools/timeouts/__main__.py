@@ -18,7 +18,7 @@ from pathlib import Path
 import attrs
 import psutil
 
-from tq import Client, Stopped, WaitTimeout
+from tq import Client, Stopped, TaskInfo, WaitTimeout
 from tq.bench.processes import Process, Sandbox, interrupt_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -61,7 +61,7 @@ def run(sandbox: Sandbox, in_threads: int, in_processes: int) -> Report:
                 submitted.append((kind, "completed", task.submit(kind, 3).id))
         for kind, expected, id in submitted:
             try:
-                info = client.wait(id, STALL_S)
+                info = _wait_for_task(client, id)
             except WaitTimeout as error:
                 problems[f"{client.get(id).type} with {kind} has stalled: {error}"] += 1
                 break
@@ -74,6 +74,18 @@ def run(sandbox: Sandbox, in_threads: int, in_processes: int) -> Report:
     problems.update(f"{process.cmdline()} is still running" for process in _wait_for_subprocesses(sandbox))
     logs = "".join(_stop(worker, problems) for worker in workers)
     return Report(logs.count("stopping handler"), logs.count("worker started") - len(workers), completed, problems)
+
+
+def _wait_for_task(client: Client, id: str) -> TaskInfo:
+    """Wait for as long as any task completes, because a returned task goes to the back of its queue."""
+    completed = -1
+    while True:
+        try:
+            return client.wait(id, STALL_S)
+        except WaitTimeout:
+            before, completed = completed, sum(task.state == "completed" for task in client.list_all())
+            if completed == before:
+                raise
 
 
 def _stop(worker: Process, problems: Counter[str]) -> str:

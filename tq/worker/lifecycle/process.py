@@ -67,6 +67,7 @@ class WorkerProcess:
             self.guard.sweep()
             if self.roster.is_replacement:  # The original starts another one if necessary.
                 os._exit(EXIT_OK)
+            self.roster.cancel_start()
             self.roster.publish(Status.STARTING)
             environ = self._environ | keep_through_exec([self.guard.pipe, *self.roster.descriptors_for_restart()])
             if reload.HAS_REGISTERED_VARIABLE in os.environ:

@@ -20,8 +20,8 @@ SUSPICION_MS: Final = 5_000
 SUSPICIOUS_FAILURES: Final = 2  # Of waits that end earlier with their own timeout, as a connection pool's do.
 BLOCKED_MS_MAX: Final = 60_000  # For a wait that another thread might still end.
 TIMEOUT_MARGIN_MS: Final = 2_000
-RETURNS_MAX: Final = 3
-RETURN_BACKOFF: Final = 6  # A task that is blocked again may just be slow, so it gets this many times as long.
+EARLY_RETURNS_MAX: Final = 3  # A task that always hangs must eventually reach its timeout.
+RETURN_BACKOFF: Final = (1, 6, 36)  # A task that is blocked again may just be slow, so it gets this many times as long.
 
 
 class Step(enum.Enum):
@@ -74,8 +74,9 @@ def should_return(blocked_ms: int, return_count: int, *, is_hopeless: bool) -> b
 
     ``is_hopeless`` means that no thread is left to end the wait, or that the attempt is about to fail anyway.
     """
-    limit_ms: int = SUSPICION_MS if is_hopeless else BLOCKED_MS_MAX * RETURN_BACKOFF**return_count
-    return return_count < RETURNS_MAX and blocked_ms >= limit_ms
+    if is_hopeless and return_count < EARLY_RETURNS_MAX:
+        return blocked_ms >= SUSPICION_MS
+    return blocked_ms >= BLOCKED_MS_MAX * RETURN_BACKOFF[min(return_count, len(RETURN_BACKOFF) - 1)]
 
 
 def is_about_to_time_out(attempt: RunningAttempt, now_ms: int) -> bool:

@@ -174,7 +174,7 @@ class Roster:
         if self.is_replacement or forks.is_forked():
             return
         self.publish(Status.STOPPING)
-        self._kill(Status.STARTING)  # It has no tasks, and may be far from the end of its import.
+        self.cancel_start()
         for _ in range(round(timeout_s / POLL_S)):
             self.reap()
             if self.is_alone:
@@ -182,11 +182,16 @@ class Roster:
             threading.Event().wait(POLL_S)
         self._kill(*Status)
 
+    def cancel_start(self) -> None:
+        """Kill the replacement that is still starting, if any. It has no tasks, and is no longer needed."""
+        self._kill(Status.STARTING)
+
     def _kill(self, *statuses: Status) -> None:
         for row in self._other_rows():
             if self._statuses[row] in statuses and self._pids[row]:
                 with suppress(ProcessLookupError):
                     os.kill(self._pids[row], signal.SIGKILL)
+                self._statuses[row] = Status.RETIRED  # `reap` must not report a failed start.
 
 
 def _create_file() -> Descriptor | None:

@@ -41,12 +41,12 @@ def test_without_a_replacement_only_a_fit_process_claims_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "is_hopeless", "limit_ms"), [(0, True, 5_000), (0, False, 60_000), (1, False, 360_000)]
+    ("count", "is_hopeless", "limit_ms"),
+    [(0, True, 5_000), (0, False, 60_000), (1, False, 360_000), (3, True, 2_160_000)],
 )
-def test_blocked_task_is_returned_in_bounded_time_but_not_forever(count: int, is_hopeless: bool, limit_ms: int) -> None:
+def test_blocked_task_is_returned_in_bounded_time(count: int, is_hopeless: bool, limit_ms: int) -> None:
     assert not should_return(limit_ms - 1, count, is_hopeless=is_hopeless)
     assert should_return(limit_ms, count, is_hopeless=is_hopeless)
-    assert not should_return(10**9, 3, is_hopeless=is_hopeless)
 
 
 def test_task_may_block_its_loop_only_alone_and_within_its_timeout() -> None:
