@@ -57,7 +57,8 @@ def test_bench_has_its_own_help() -> None:
 
 
 @pytest.mark.parametrize(("typed", "seconds"), [("5", 5), ("5s", 5), ("1 min", 60), ("0.5", 0.5)])
-def test_timeout_option_accepts_durations(typed: str, seconds: float) -> None:
+def test_timeout_option_accepts_durations(typed: str, seconds: float, monkeypatch) -> None:
+    monkeypatch.delenv("TQ_BROKERS", raising=False)
     client = FakeClient()
     assert run(client, "stats", "--timeout", typed).exit_code == 0
     assert client.connection == (None, seconds)
