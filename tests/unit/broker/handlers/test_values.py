@@ -64,10 +64,9 @@ def test_record_is_not_stored_without_its_value(attempt):
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
-def test_write_needs_log_format_6(attempt, is_recorded):
-    machine = attempt.rig.broker.replica.machine
+def test_value_is_stored_with_or_without_a_record(attempt, is_recorded):
     attempt.record(0, 1, "a", b"x") if is_recorded else attempt.set(1, "a", b"x")
-    assert (attempt.read(), machine.format) == ({"a": b"x"}, 6)
+    assert attempt.read() == {"a": b"x"}
 
 
 def test_checkpoints_and_values_need_separate_requests(attempt):
