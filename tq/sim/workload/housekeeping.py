@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from tq.auth import api_keys
+from tq.errors import NotLeader, from_wire
 from tq.model.task_spec import ON_SUCCESS, UNIQUE_RUNNING, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
@@ -36,13 +38,16 @@ class Housekeeper(Actor):
             return
         request = next(self._requests, None)
         if request is not None:
-            self.request(self._on_reply, *request)
+            self.request(partial(self._on_reply, request), *request)
             return
         self._requests = self._generate_requests()
         if self.client is not None and self.name in self.workload.keys and self.chance(50):
             self.client.close()  # The next connection uses the API key.
 
-    def _on_reply(self, reply: Any) -> None:
+    def _on_reply(self, request: tuple[Any, ...], reply: Any) -> None:
+        # A short scenario may not reach this request again.
+        if isinstance(reply, m.ErrorReply) and isinstance(from_wire(reply.error), NotLeader):
+            self._requests = chain([request], self._requests)
         if isinstance(reply, m.KeysReply) and reply.keys[0]["name"] == self.name:
             self.workload.keys[self.name] = self._key
 
