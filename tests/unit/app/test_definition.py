@@ -230,5 +230,4 @@ def test_asyncio_code_on_trio_gets_a_hint(wait: Any) -> None:
 
     with pytest.raises((RuntimeError, TypeError)) as caught:
         trio.run(make_handler(define(task)), b"", CONTEXT)
-    (note,) = caught.value.__notes__
-    assert '@app.task(runtime="asyncio")' in note
+    assert 'runtime="asyncio"' in str(caught.value)

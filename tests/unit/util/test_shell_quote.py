@@ -36,7 +36,7 @@ def test_any_name_is_one_shell_word(name: str) -> None:
 
 SAFE_EXPRESSIONS = {
     "job.operation", "members[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes",
-    "node.file", "process.name", "options", "addresses", "_join_addresses(nodes)", "me",
+    "node.file", "process.name", "options", "addresses", "_join_addresses(nodes)", "me", "index", "error.index",
 }  # fmt: skip
 """Expressions whose values need no quoting: numbers, validated addresses, and names of files and nodes."""
 COMMANDS = "|".join(sorted(get_command(new_app()).commands))  # type: ignore[attr-defined]

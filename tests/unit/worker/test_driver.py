@@ -331,11 +331,10 @@ async def test_reconnects_back_off_with_jitter(nursery: trio.Nursery, autojump_c
 
 def test_log_level_tables_match_the_cores_events() -> None:
     """An event that is renamed only in the core would be logged at the wrong level."""
-    import inspect
+    from pathlib import Path
 
-    from tq.worker import core
-    from tq.worker.attempts import tracker
-    from tq.worker.session import queue_warnings, reports, schedules
+    from tq.worker import driver
 
-    source = "".join(map(inspect.getsource, (core, queue_warnings, reports, schedules, tracker)))
+    tables = Path(driver.__file__)
+    source = "".join(path.read_text() for path in tables.parent.rglob("*.py") if path != tables)
     assert [event for event in WARNING_EVENTS | DEBUG_EVENTS if f'"{event}"' not in source] == []
