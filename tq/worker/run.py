@@ -29,7 +29,7 @@ from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
-from tq.worker.lifecycle.process import EXIT_FAILED, RESTART, WorkerProcess, become_init_if_needed
+from tq.worker.lifecycle.process import EXIT_FAILED, EXIT_OK, RESTART, WorkerProcess, become_init_if_needed
 from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.log import configure_logging, warn_missing_capability
@@ -119,6 +119,8 @@ def main(options: WorkerOptions) -> int:
             raise
         if code == RESTART:
             process.end(code)
+        if code == EXIT_OK:
+            process.guard.dismiss()
         process.prepare_exit(code)
         _arm_exit_timer(code)  # Threads that handlers left running must not keep the process alive.
     return code

@@ -56,6 +56,11 @@ class SubprocessGuard:
             self._scope.child_groups.clear()
             self._send_scope()
 
+    def dismiss(self) -> None:
+        """Let the subprocesses outlive the worker, because it has shut down normally."""
+        self._scope = None
+        self._send_scope()
+
     def _send_scope(self) -> None:
         if self.pipe is not None and self.pipe.is_open:
             with suppress(BrokenPipeError):  # The sweeper was killed.

@@ -96,7 +96,7 @@ def _is_running(pid: int) -> bool:
 
 
 def main(psutil_directory: str) -> None:
-    """Read scopes from standard input until the worker has died, and then sweep the last one."""
+    """Read scopes from standard input until the worker has died, and then sweep the last one, unless it is null."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):  # A supervisor may signal every process.
         signal.signal(number, signal.SIG_IGN)
     if os.fork():  # Tasks that wait for all of the worker's children must not wait for this process.
@@ -105,7 +105,8 @@ def main(psutil_directory: str) -> None:
     scope = None
     for line in sys.stdin:
         if line.endswith("\n"):
-            scope = Scope(*json.loads(line))
+            fields = json.loads(line)
+            scope = None if fields is None else Scope(*fields)
     if scope is None:
         return
     for _ in range(EXIT_POLLS):  # If the worker is still running after that, a task has closed the pipe.

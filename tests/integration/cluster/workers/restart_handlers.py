@@ -65,9 +65,13 @@ def serve_jobs():
         caller.put(hold(name, None))
 
 
-def spawn(payload, ctx):
+def launch(payload, ctx):
     if not os.path.exists(payload + b".started"):
         mark(payload, subprocess.Popen(["sleep", "120"], start_new_session=payload == b"detached").pid)
+
+
+def spawn(payload, ctx):
+    launch(payload, ctx)
     ctx.wait_cancelled(120)
 
 
@@ -80,7 +84,8 @@ def orphan(payload, ctx):
 
 
 threading.Thread(target=serve_jobs, daemon=True).start()
-for handler in (hold, block, pid, lock, needs_lock, delegate, spawn, orphan):
+for handler in (hold, block, pid, lock, needs_lock, delegate, launch, spawn, orphan):
     HANDLERS.register(handler.__name__, handler)
 HANDLERS.register("block_asyncio", block, executor="asyncio")
 HANDLERS.register("spawn_in_process", spawn, executor="process")
+HANDLERS.register("launch_in_process", launch, executor="process")

@@ -14,6 +14,7 @@ import pytest
 from tests.integration.cluster.processes import ROOT, Broker, Process, Sandbox, eventually
 from tq import Client, Retry
 from tq.bench.processes import find_free_ports
+from tq.worker.lifecycle import sweeper
 
 MODULE = "tests.integration.cluster.workers.restart_handlers"
 WAIT_S = 120.0
@@ -200,6 +201,26 @@ def test_only_detached_subprocesses_outlive_the_worker(rig: RestartRig, ending: 
         assert not shell or worker.alive
     finally:
         os.kill(detached, signal.SIGKILL)
+
+
+def test_subprocesses_of_completed_tasks_survive_a_graceful_shutdown(rig: RestartRig) -> None:
+    worker = rig.start(RESTART_RIG=rig.queue)
+    for type_ in ("launch", "launch_in_process"):
+        rig.result(rig.submit(type_, type_))
+    launched = [*rig.pids("launch"), *rig.pids("launch_in_process")]
+    try:
+        (sweeper_pid,) = [
+            process.pid
+            for process in psutil.process_iter(["cmdline"])
+            if sweeper.__file__ in (process.info["cmdline"] or ())
+            and (process.as_dict(["environ"])["environ"] or {}).get("RESTART_RIG") == rig.queue
+        ]
+        os.kill(worker.pid, signal.SIGTERM)
+        rig.wait_for_exit(sweeper_pid)
+        assert list(map(is_running, launched)) == [True, True]
+    finally:
+        for pid in filter(is_running, launched):
+            os.kill(pid, signal.SIGKILL)
 
 
 def test_pid_1_reaps_orphans_and_forwards_signals(rig: RestartRig) -> None:
