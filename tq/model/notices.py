@@ -16,13 +16,14 @@ from tq import limits
 from tq.model.task_spec import Retry, Spec, encode
 
 NOTICE_HEADER: Final = "tq-notice"
+NOTICE_TYPE_PREFIX: Final = "notice:"
 NOTICE_QUEUE: Final = "celery.notices"
 """The queue of all notices. The API keys of Celery workers already allow ``celery*``."""
 
 
 def notice_type(queue: str) -> str:
     """Return the task type of the notices about a queue's tasks, which only that queue's workers register."""
-    return f"notice:{queue}"[: limits.NAME_CHARS_MAX].rstrip(" ")
+    return (NOTICE_TYPE_PREFIX + queue)[: limits.NAME_CHARS_MAX].rstrip(" ")
 
 
 def build_template(queue: str) -> bytes:

@@ -58,7 +58,7 @@ def test_specs_beyond_the_read_budget_are_read_later(d):
     assert noticed(d) == [1, 3]
 
 
-def test_unclaimed_notice_expires_and_releases_its_task(d):
+def test_unclaimed_notice_expires(d):
     d.submit(1, **ASKS)
     d.execute(c.Cancel([id_of(1)], 0))
     assert [task["type"] for task in list_notices(d)] == ["notice:default"]
@@ -67,6 +67,17 @@ def test_unclaimed_notice_expires_and_releases_its_task(d):
         for kind in (c.Timer.EXPIRES, c.Timer.RETENTION, c.Timer.KEPT):
             d.advance(kind)
     assert queries.list_tasks(d.txn, {}, 100, None)[0] == []
+
+
+@pytest.mark.parametrize("is_submitted", [False, True])
+def test_task_can_be_purged_before_its_notice_is_handled(d, is_submitted):
+    d.submit(1, **ASKS)
+    d.execute(c.Cancel([id_of(1)], 0))
+    if is_submitted:
+        list_notices(d)
+    d.execute(c.Purge(id_of(99), [id_of(1)]))
+    assert queries.list_tasks(d.txn, {"queue": "default"}, 100, None)[0] == []
+    assert noticed(d) == ([1] if is_submitted else [])
 
 
 def test_older_formats_ignore_the_header():

@@ -10,7 +10,7 @@ from tq.model.hooks import build_hook
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.hooks import notices, trigger
 from tq.statemachine.tasks.submit import submit_hook
-from tq.statemachine.tasks.transitions import load, release_input, trigger_hook
+from tq.statemachine.tasks.transitions import load, release_input
 from tq.statemachine.workflows.dependencies import NO_TIMES
 from tq.store import keys
 from tq.store.tables import Table
@@ -25,15 +25,26 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
         raise AssertionError(f"hook {id.hex()} has a timer but is missing from the store")
     ctx.txn.delete(Table.KEYS, keys.pending_hook(id))
     watched_id, template = row[: limits.ID_BYTES], row[limits.ID_BYTES :]
-    if template == notices.UNDECIDED:
-        task = load(ctx, watched_id)
-        if task is not None and task.state in FINAL_STATES and (notice := notices.read_template(ctx, watched_id)):
-            trigger_hook(ctx, task, notice, may_be_running=False)
-    elif submit_hook(ctx, build_hook(template, id, watched_id)):
-        ctx.txn.put(Table.KEYS, keys.watched_by(id), watched_id)
-        # The hook has the flag HAS_PARENTS, so retries and waits expect the rows of a task whose dependencies are met.
-        ctx.txn.put(Table.KEYS, keys.parents(id), NO_TIMES)
-        ctx.txn.put(Table.KEYS, keys.skip_cause(id), b"")
-    else:
+    if template == notices.DEFERRED:
+        _submit_notice(ctx, id, watched_id)
+    elif not _submit(ctx, template, id, watched_id):
         trigger.schedule(ctx, watched_id, template, BACKOFF_MS)
         release_input(ctx, watched_id, id)
+
+
+def _submit_notice(ctx: ApplyContext, id: bytes, watched_id: bytes) -> None:
+    """Submit the notice that a task asks for, unless the task has been purged or retried in the meantime."""
+    task = load(ctx, watched_id)
+    template = notices.read_template(ctx, watched_id) if task is not None and task.state in FINAL_STATES else None
+    if template is not None and not _submit(ctx, template, id, watched_id):
+        trigger.set_timer(ctx, watched_id, notices.DEFERRED, BACKOFF_MS)
+
+
+def _submit(ctx: ApplyContext, template: bytes, id: bytes, watched_id: bytes) -> bool:
+    if not submit_hook(ctx, build_hook(template, id, watched_id)):
+        return False
+    ctx.txn.put(Table.KEYS, keys.watched_by(id), watched_id)
+    # The hook has the flag HAS_PARENTS, so retries and waits expect the rows of a task whose dependencies are met.
+    ctx.txn.put(Table.KEYS, keys.parents(id), NO_TIMES)
+    ctx.txn.put(Table.KEYS, keys.skip_cause(id), b"")
+    return True

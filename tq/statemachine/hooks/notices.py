@@ -13,24 +13,22 @@ from tq.statemachine.log_formats import NOTICES_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.store.tables import Table
 
-UNDECIDED: Final = b""
-"""The template of a task whose spec was too costly to read when it finished. The hook's timer reads it instead."""
+DEFERRED: Final = b""
+"""Stands for a notice's template until its timer fires."""
 _FREE_SPEC_BYTES_MAX: Final = 16 * limits.KIB
 _ENCODED_HEADER: Final = NOTICE_HEADER.encode()
 
 
-def find_or_defer(ctx: ApplyContext, task: Task) -> bytes | None:
-    """Return the encoded notice for a task that ended without a worker's verdict, or None.
+def schedule(ctx: ApplyContext, task: Task) -> None:
+    """Set the timer for a task that ended without a worker's verdict, unless it is known to ask for no notice.
 
-    If this log entry cannot afford to read the spec, a timer decides later. The task is not retained meanwhile, because
-    most tasks ask for no notice, and may be purged immediately.
+    Unlike a hook, a notice does not retain its task. The user did not ask for it, and its queue may have no worker.
     """
     if ctx.state_format < NOTICES_FORMAT:
-        return None
-    if task.spec_bytes > _FREE_SPEC_BYTES_MAX and ctx.is_read_budget_spent:  # One command can cancel 1,000 tasks.
-        trigger.set_timer(ctx, task.id, UNDECIDED, 0)
-        return None
-    return read_template(ctx, task.id)
+        return
+    is_too_costly = task.spec_bytes > _FREE_SPEC_BYTES_MAX and ctx.is_read_budget_spent  # A command can cancel 1,000.
+    if is_too_costly or read_template(ctx, task.id):
+        trigger.set_timer(ctx, task.id, DEFERRED, 0)
 
 
 def read_template(ctx: ApplyContext, id: bytes) -> bytes | None:

@@ -287,12 +287,12 @@ def to_final(
         notify_children(ctx, task, PARENT_ENDED)
     if template is not None:
         # After a lost lease, the worker may only have lost contact.
-        trigger_hook(ctx, task, template, may_be_running=was_interrupted or event is Event.CRASH)
-    if not has_verdict and (template := notices.find_or_defer(ctx, task)):
-        trigger_hook(ctx, task, template, may_be_running=False)
+        _trigger_hook(ctx, task, template, may_be_running=was_interrupted or event is Event.CRASH)
+    if not has_verdict:
+        notices.schedule(ctx, task)
 
 
-def trigger_hook(ctx: ApplyContext, task: Task, template: bytes, *, may_be_running: bool) -> None:
+def _trigger_hook(ctx: ApplyContext, task: Task, template: bytes, *, may_be_running: bool) -> None:
     """Retain a task that has just finished for its completion hook, and have that hook submitted.
 
     If the task's handler may still be running, the hook waits for one lease, by when the worker has noticed.
