@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -21,7 +22,7 @@ def flush_step_log(step_log: StepLog) -> Effect[Any]:
 
 def pause(step_log: StepLog, seconds: float) -> Effect[Any]:
     """Return an effect that sleeps for ``seconds``, or until the task is cancelled."""
-    return Effect(partial(step_log.context.wait_cancelled, seconds), partial(async_sleep, seconds))
+    return Alarm().sleep(step_log, seconds)
 
 
 def despite_cancellation(effect: Effect[Any], timeout_s: float) -> Effect[Any]:
@@ -57,7 +58,17 @@ class Alarm:
         In a coroutine, ``ring`` ends the sleep early, and None means no time limit. In a thread, only the task's
         cancellation ends it early, and None means no sleep at all.
         """
-        return Effect(partial(step_log.context.wait_cancelled, seconds or 0), partial(self._asleep, seconds))
+        block = partial(step_log.context.wait_cancelled, seconds or 0)
+        if seconds and step_log.context.side_state.has_virtual_clock:
+            return Effect(block, partial(self._advance_clock, block))
+        return Effect(block, partial(self._asleep, seconds))
+
+    async def _advance_clock(self, block: Callable[[], object]) -> None:
+        """Sleep in a simulation, on an event loop that a ``def`` task has started, whose timers use real time."""
+        self._event = sys.modules[current_loop_library() or "asyncio"].Event()
+        await yield_to_loop()
+        if not self._event.is_set():
+            block()
 
     async def _asleep(self, seconds: float | None) -> None:
         """Sleep on trio or asyncio until ``ring`` is called or ``seconds`` elapse. None means no time limit."""

@@ -46,6 +46,7 @@ class SideState(OldSideStateNames):
     __slots__ = (
         "blocked_waits",
         "has_duplicated_itself",
+        "has_virtual_clock",
         "is_abandoned",
         "is_progress_queued",
         "log_capture",
@@ -64,6 +65,7 @@ class SideState(OldSideStateNames):
         # The errors that middleware has already reported, as `(index of the middleware, error type)`, so that they are
         # not reported twice.
         self.observed_errors: list[tuple[int, str]] = []
+        self.has_virtual_clock = False  # Whether time passes only while the attempt blocks in `wait_cancelled`.
         self.is_abandoned = False  # Whether the worker has stopped waiting for the attempt's outcome.
         # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
@@ -246,6 +248,7 @@ class AttemptState(OldContextNames):
         Tests pass an event whose timeouts follow their virtual clock.
         """
         self._cancel_event = event
+        self.side_state.has_virtual_clock = True
 
     def abandon(self) -> None:
         """Make the attempt's threads stop waiting for its steps and their records, because its outcome is not needed.

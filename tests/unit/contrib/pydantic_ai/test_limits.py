@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 pytest.importorskip("pydantic_ai")
@@ -16,7 +18,8 @@ from tq.contrib.pydantic_ai import Steps
 from tq.testing import memory_broker
 
 
-def test_model_requests_are_charged_corrected_and_paused():
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_model_requests_are_charged_corrected_and_paused(is_blocking):
     app, tool_calls = App(), []
     tokens = app.limit("tokens", rate="3600/h burst 1")
 
@@ -40,10 +43,15 @@ def test_model_requests_are_charged_corrected_and_paused():
     async def ask(tenant: str) -> str:
         return (await agent.run("weather?", deps=tenant)).output
 
+    @app.durable_task(retry=Retry(max_attempts=1))
+    def ask_blocking(tenant: str) -> str:
+        with asyncio.Runner():  # This closes the loop that `run_sync` uses.
+            return agent.run_sync("weather?", deps=tenant).output
+
     with memory_broker() as broker:
         starts = Starts(broker)
         worker = broker.run(app)
-        handle = ask.submit("ana")
+        handle = (ask_blocking if is_blocking else ask).submit("ana")
         broker.advance(60)
         assert worker.running == []
         assert "sun" in handle.result()
