@@ -7,7 +7,7 @@ from tq import App, Snooze, step
 
 app = App()
 slot = app.limit("slot", concurrency=1)
-tokens = app.limit("tokens", rate="100/d")
+tokens = App().limit("tokens", rate="100/d")  # The worker learns of this limit only from its child process.
 
 
 @app.task(limits=[slot], executor="process")
