@@ -31,7 +31,7 @@ SESSION = b"bench-session-01"
 ID_IN_SPEC = slice(2, 18)  # The position of the task ID in an encoded spec.
 JITTER_SEED = 1  # It affects only retries, which this benchmark does not have.
 START_MS = 1_700_000_000_000
-CHECKPOINT_ENTRIES = 40  # Checkpoint regularly, as a broker does. Checkpoints are not timed.
+CHECKPOINT_ENTRIES = 40  # Checkpoint regularly, as a broker does. Commits are not timed.
 
 
 class ApplyBenchmark:
@@ -74,8 +74,10 @@ class ApplyBenchmark:
         data = encode_entry(START_MS + self._index, [command])
         started_s = self._monotonic_s()
         applied = self._machine.apply(self._index, data)
+        if is_checkpoint_due := self._index % CHECKPOINT_ENTRIES == 0:
+            self._store.statistics()  # This flushes the write buffer, which is part of the cost.
         self.spent_s[kind] = self.spent_s.get(kind, 0) + self._monotonic_s() - started_s
-        if self._index % CHECKPOINT_ENTRIES == 0:
+        if is_checkpoint_due:
             self._store.checkpoint(self._index)
         return applied.responses[0]
 
@@ -90,7 +92,7 @@ def measure_best(bench: ApplyBenchmark, tasks: int) -> dict[str, float]:
 def open_stores() -> Iterator[dict[str, Store]]:
     clock = RealClock()
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as directory:
-        store = LmdbStore.open(RealDisk(directory), "store", clock)
+        store = LmdbStore.open(RealDisk(directory), "store", clock, maps_free_space=True)
         store.add_checksums_if_small()
         try:
             yield {"lmdb": store, "memory": MemoryStore()}

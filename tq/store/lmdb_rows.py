@@ -34,9 +34,9 @@ def has_checksums(txn: lmdb.Transaction[bytes], meta: Database) -> bool:
     return bool(txn.get(STORE_FORMAT_KEY, db=meta) == FORMAT_ROW[1])
 
 
-def add_checksums(table: Table, rows: Iterable[Pair]) -> Iterable[Pair]:
+def add_checksums(table: Table, rows: Iterable[Pair]) -> list[Pair]:
     """Return the rows as format 2 stores them."""
-    stored = ((key, value + pack_checksum(crc32c(key + value, table))) for key, value in rows)
+    stored = [(key, value + pack_checksum(crc32c(key + value, table))) for key, value in rows]
     return [FORMAT_ROW if row[0] == STORE_FORMAT_KEY else row for row in stored] if table is Table.META else stored
 
 

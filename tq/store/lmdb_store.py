@@ -39,6 +39,7 @@ from tq import limits, portability
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.model.enums import UNCHECKED_STORE_FORMAT
 from tq.store import lmdb_copy, lmdb_file, lmdb_sync
+from tq.store.buffered_txn import BufferedTxn
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_sync import CommitSync
@@ -59,6 +60,8 @@ from tq.system import Clock, RealDisk, RealFile
 
 READER_CHECK_MS: Final = limits.MINUTE_MS
 ONLINE_CONVERSION_BYTES_MAX: Final = limits.CHECKPOINT_DIRTY_BYTES  # Converting more would delay heartbeats.
+BUFFER_BYTES: Final = 2 * limits.MIB
+BUFFER_HEADROOM_BYTES: Final = 16 * limits.CHECKPOINT_DIRTY_BYTES_MAX
 MAP_GROWTH_BYTES_MAX: Final = lmdb_file.MAP_GROWTH_BYTES_MAX
 
 
@@ -88,6 +91,8 @@ class LmdbStore:
         self._checkpoint_ms_last = 0.0
         self._checkpoint_ms_max = 0.0
         self._txn = LmdbTxn(self.fail)
+        self._buffer = BufferedTxn(self._txn)
+        self.txn: BufferedTxn | LmdbTxn = self._buffer if maps_free_space else self._txn
         self._open()
 
     @staticmethod
@@ -103,7 +108,7 @@ class LmdbStore:
         """Open or create the store in ``directory``, which is relative to the data directory.
 
         ``needs_copy_support`` means that other nodes may need a snapshot of this store. ``maps_free_space`` makes the
-        memory map so large that the disk fills up first.
+        memory map so large that the disk fills up first, which also allows writes to be buffered.
 
         Raises:
             DataDamaged: the file is corrupt or is not a store.
@@ -152,10 +157,6 @@ class LmdbStore:
             raise
 
     @property
-    def txn(self) -> LmdbTxn:
-        return self._txn
-
-    @property
     def checkpointed_index(self) -> int:
         return self._checkpointed_index
 
@@ -170,7 +171,7 @@ class LmdbStore:
     @property
     def dirty_bytes(self) -> int:
         """An estimate of how many bytes the next checkpoint must write."""
-        return self._txn.dirty_bytes
+        return self.txn.dirty_bytes or self._txn.dirty_bytes  # Adding checksums bypasses the buffer.
 
     @property
     def format(self) -> int:
@@ -193,7 +194,7 @@ class LmdbStore:
             raise AssertionError("another checkpoint is in progress")
         self._check_open()
         self._clear_stale_readers()
-        if applied_index == self._index and not self._txn.dirty_bytes:
+        if applied_index == self._index and not self.dirty_bytes:
             return None
         # A commit is safe only once recovery can identify its predecessor, which the first sync job ensures.
         if self._has_synced_header:
@@ -206,6 +207,7 @@ class LmdbStore:
         return self._sync.run
 
     def _commit(self, applied_index: int) -> None:
+        self._buffer.flush()
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
         start_s = self._clock.monotonic_s()
         try:
@@ -255,7 +257,7 @@ class LmdbStore:
     def grow(self) -> None:
         """Double the memory map, by at most ``MAP_GROWTH_BYTES_MAX``. There must be no uncommitted changes."""
         self._check_open()
-        if self._txn.dirty_bytes:
+        if self.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         map_bytes = self._environment.info()["map_size"]
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
@@ -322,6 +324,7 @@ class LmdbStore:
         that the store has aborted.
         """
         self._check_open()
+        self._buffer.flush()
         info = self._environment.info()
         stats = [self._inner.stat(database) for database in self._databases]
         table_bytes = {
@@ -334,7 +337,7 @@ class LmdbStore:
             file_bytes=(info["last_pgno"] + 1) * self._page_bytes,
             used_bytes=sum(table_bytes.values()),
             table_bytes=table_bytes,
-            dirty_bytes=self._txn.dirty_bytes,
+            dirty_bytes=self.dirty_bytes,
             rows={table.name.lower(): stat["entries"] for table, stat in zip(Table, stats, strict=True)},
             checkpointed_index=self._checkpointed_index,
             checkpoints=self._checkpoints,
@@ -395,6 +398,11 @@ class LmdbStore:
         except lmdb.Error as error:
             raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
         self._is_map_full = False
+        # A read can flush the buffer, and cannot handle StoreFull. Writes are therefore buffered only if the map has
+        # space for a copy of every page and for the largest transaction.
+        info = self._environment.info()
+        headroom_bytes = info["map_size"] - 2 * info["last_pgno"] * self._page_bytes
+        self._buffer.reset(BUFFER_BYTES if headroom_bytes >= BUFFER_HEADROOM_BYTES else 0)
 
     def _ensure_capacity(self) -> None:
         """Extend the file to the length that LMDB has allocated, and grow the memory map if little of it is free.

@@ -29,6 +29,7 @@ from tq.store.txn import Pair
 ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
 LARGE_ROW_BYTES: Final = 4 * limits.KIB
 LARGE_NEIGHBOURS_MAX: Final = 1_024
+_key_of: Final = itemgetter(0)
 _value_of: Final = itemgetter(1)
 
 
@@ -124,6 +125,9 @@ class LmdbTxn:
         try:
             if limit <= 0 or not self._seek(table, start):
                 return rows
+            if stop is not None and cursor.key() >= stop:  # Iterating would copy the value, which may be large.
+                self._verify_neighbour(table)
+                return rows
             for pair in cursor.iternext():
                 if stop is not None and pair[0] >= stop:
                     self._verify_neighbour(table)
@@ -202,13 +206,14 @@ class LmdbTxn:
             if not self.has_checksums:
                 self._cursors[table].putmulti(pairs)
             elif pairs:
-                row_count = self.count(table)
-                self._cursors[table].putmulti(lmdb_rows.add_checksums(table, pairs))
+                rows = lmdb_rows.add_checksums(table, sorted(dict(pairs).items(), key=_key_of))
+                cursor, row_count = self._cursors[table], self.count(table)
+                cursor.putmulti(rows)
                 if added := self.count(table) - row_count:
-                    written = dict(pairs)
-                    self._verify_inserted(table, sorted(written))
+                    keys = list(map(_key_of, rows))
+                    self._verify_inserted(table, keys)
                     # A misdirected replacement adds a second row with the same key, and leaves the old value.
-                    if added < len(written) and self.get_many(table, written) != written:
+                    if added < len(rows) and cursor.getmulti(keys) != rows:
                         raise build_order_error(table)
         except lmdb.Error as error:
             self._fail(error, table, b"")

@@ -31,7 +31,7 @@ def clock() -> VirtualClock:
     return VirtualClock()
 
 
-@pytest.fixture(params=["lmdb", "lmdb with checksums", "memory"])
+@pytest.fixture(params=["lmdb", "lmdb with checksums", "lmdb with a buffer", "memory"])
 def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualClock) -> Iterator[StoreFactory]:
     """Return a function that creates an empty store."""
     stores: list[Store] = []
@@ -40,8 +40,9 @@ def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualCloc
         if request.param == "memory":
             store: Store = MemoryStore()
         else:
-            store = LmdbStore.open(RealDisk(str(tmp_path / str(len(stores)))), "store", clock)
-        if request.param == "lmdb with checksums":
+            disk = RealDisk(str(tmp_path / str(len(stores))))
+            store = LmdbStore.open(disk, "store", clock, maps_free_space=request.param == "lmdb with a buffer")
+        if request.param.startswith("lmdb with"):
             store.add_checksums_if_small()
             store.checkpoint(0)
         stores.append(store)
@@ -379,10 +380,10 @@ def test_memory_store_matches_sorted_dict(steps: list[tuple[object, ...]]) -> No
 
 
 @settings(max_examples=400 if LONG else 40, deadline=None)
-@given(steps=st.lists(STEPS, max_size=40))
-def test_lmdb_store_matches_sorted_dict(steps: list[tuple[object, ...]]) -> None:
+@given(steps=st.lists(STEPS, max_size=40), has_buffer=st.booleans())
+def test_lmdb_store_matches_sorted_dict(steps: list[tuple[object, ...]], has_buffer: bool) -> None:
     with TemporaryDirectory() as root:
-        store = LmdbStore.open(RealDisk(root), "store", VirtualClock())
+        store = LmdbStore.open(RealDisk(root), "store", VirtualClock(), maps_free_space=has_buffer)
         try:
             compare_with_model(store, steps)
         finally:

@@ -37,8 +37,8 @@ DELETIONS: dict[str, Callable[[Txn], object]] = {
 }
 
 
-def open_store(data: Path) -> closing[LmdbStore]:
-    return closing(LmdbStore.open(RealDisk(str(data)), "store", VirtualClock()))
+def open_store(data: Path, *, has_buffer: bool = False) -> closing[LmdbStore]:
+    return closing(LmdbStore.open(RealDisk(str(data)), "store", VirtualClock(), maps_free_space=has_buffer))
 
 
 def salvage(data: Path) -> tuple[list[Pair], bool]:
@@ -77,6 +77,18 @@ def test_row_with_a_corrupt_key_is_not_reported_as_absent(data: Path, name: str,
     corruption.flip(data, KEY + ROWS[KEY], 0, mask)
     with open_store(data) as store, pytest.raises(DataDamaged):
         (READS | DELETIONS)[name](store.txn)
+
+
+@pytest.mark.parametrize("mask", [0x40, 0x80], ids=["lower", "higher"])
+@pytest.mark.parametrize("key", [KEY, max(ROWS)])
+def test_buffer_hides_no_corrupt_key(data: Path, key: bytes, mask: int) -> None:
+    corruption.flip(data, key + ROWS[key], 0, mask)
+    with open_store(data, has_buffer=True) as store, pytest.raises(DataDamaged):
+        [store.txn.get(SPECS, wanted) for wanted in (b"key 150 is absent", key)]
+    with open_store(data, has_buffer=True) as store:
+        store.txn.put(SPECS, key, b"new")
+        with pytest.raises(DataDamaged):
+            store.checkpoint(10)
 
 
 @pytest.mark.parametrize("first_byte", [b"a", b"z"])
