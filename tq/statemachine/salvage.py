@@ -45,6 +45,7 @@ def repair(txn: Txn) -> dict[bytes, str]:
     _restore_names(txn)
     headless = _find_headless(txn)
     _delete_dangling_rows(txn, headless)
+    _delete_incomplete_manifests(txn)
     incomplete = dict.fromkeys(sorted(headless), "state")
     _add_placeholder_headers(txn, incomplete)
     for task in _read_tasks(txn):
@@ -149,6 +150,18 @@ def _delete_dangling_rows(txn: Txn, headless: set[bytes]) -> None:
     _delete_where(txn, Table.KEYS, lambda key, _: key.startswith((keys.COUNTED, keys.unique_prefix(b""))))
     for table in (Table.READY, Table.HELD, Table.COUNTS):
         _delete_where(txn, table, lambda _key, _value: True)
+
+
+def _delete_incomplete_manifests(txn: Txn) -> None:
+    """Delete what remains of a manifest that has lost a row. Its workers declare it again when they register."""
+    for prefix in (keys.manifest(), keys.manifest_state(b"")):
+        for key, _ in scan(txn, Table.KEYS, prefix):
+            rows = [keys.manifest(digest := key.removeprefix(prefix)), keys.manifest_state(digest)]
+            if len(txn.get_many(Table.KEYS, rows)) < len(rows):
+                txn.delete_many(Table.KEYS, rows)
+    for key, digest in scan(txn, Table.KEYS, keys.manifest_of_session()):
+        if None in (txn.get(Table.SESSIONS, key[keys.MANIFEST_SESSION]), txn.get(Table.KEYS, keys.manifest(digest))):
+            txn.delete(Table.KEYS, key)
 
 
 def _add_placeholder_headers(txn: Txn, ids: Iterable[bytes]) -> None:
