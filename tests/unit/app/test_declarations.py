@@ -176,6 +176,12 @@ def test_restricted_worker_changes_nothing_in_other_queues(broker):
     assert broker.client.limits("plan")[0].source == "code"
 
 
+def test_pool_with_a_key_for_other_queues_does_not_hide_the_published_queue(broker):
+    for queue in ("billing", "mail"):
+        start(broker, published(), queues=[queue], api_key=new_key(broker, "worker", "default", queue))
+    assert submit(broker.client).queue == "billing"
+
+
 def test_explain_hides_limits_and_queues_that_the_key_may_not_see(broker):
     start(broker, with_quota(quota="1/d"))
     client = broker.new_client(api_key=new_key(broker, "scheduler", "default"))

@@ -87,7 +87,8 @@ class WorkerHandlers:
             )
 
         respond = make_responder(requester, message.rid, reply)
-        declarations = _list_declarations(requester, message, self._replica.machine)
+        is_open = message.session in self._leadership.leases.sessions
+        declarations = _list_declarations(requester, message, self._replica.machine, is_open=is_open)
 
         def declare_next(result: object, index: int) -> None:
             """Propose the declarations only after the session has opened, because it may belong to another API key."""
@@ -446,8 +447,10 @@ def _split_report(txn: ReadTxn, items: list[Any]) -> list[tuple[list[Any], int]]
 _Declaration = commands.LimitsDeclare | commands.HooksDeclare | commands.BatchesDeclare | commands.ManifestDeclare
 
 
-def _list_declarations(requester: Requester, message: m.RegisterWorker, machine: StateMachine) -> list[_Declaration]:
-    """Return the commands that declare the parts of a registering worker's app."""
+def _list_declarations(
+    requester: Requester, message: m.RegisterWorker, machine: StateMachine, *, is_open: bool
+) -> list[_Declaration]:
+    """Return the commands that declare the parts of a registering worker's app, whose session may be open."""
     declarations: list[_Declaration] = []
     if message.limits:
         declarations.append(commands.LimitsDeclare(message.session, message.limits))
@@ -460,5 +463,6 @@ def _list_declarations(requester: Requester, message: m.RegisterWorker, machine:
         tasks, declared_limits, is_required = message.manifest
         # An app that has not opted in must not end the downgrade window. A heartbeat reply asks for its manifest later.
         if is_required or machine.format >= MANIFESTS_FORMAT:
-            declarations.append(commands.ManifestDeclare(message.session, tasks, declared_limits))
+            is_late = is_open and not is_required
+            declarations.append(commands.ManifestDeclare(message.session, tasks, declared_limits, is_late))
     return declarations

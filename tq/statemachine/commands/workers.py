@@ -98,6 +98,9 @@ class ManifestDeclare(Command):
     """Store a session's manifest (``manifests/deploys.py``), after its limits and hooks have been declared.
 
     The response is None, SessionLost, Conflict, or the error of an invalid manifest.
+
+    Attributes:
+        is_late: The worker was running before the cluster stored manifests, so its version precedes all newer workers'.
     """
 
     OP = Op.MANIFEST_DECLARE
@@ -105,6 +108,7 @@ class ManifestDeclare(Command):
     session: f.Id
     declarations: f.TaskDeclarations
     limits: f.ManifestLimits
+    is_late: f.Flag = False
 
 
 @attrs.frozen

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from hashlib import blake2b
+from typing import Final
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
@@ -20,6 +21,8 @@ from tq.statemachine.limits import limit_changes
 from tq.statemachine.manifests.version import Version
 from tq.store import keys
 from tq.store.tables import Table
+
+_BEFORE_THE_LOG: Final = keys.POSITION.pack(0, 0)
 
 
 def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
@@ -35,7 +38,7 @@ def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
     version = index.versions.get(digest)
     if version is None or not version.is_connected:
         try:
-            version = _introduce(ctx, digest, content)
+            version = _introduce(ctx, digest, content, is_late=command.is_late)
         except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
             return error
     has_new_queue = any(queue not in version.queues for queue in session.queues)
@@ -60,8 +63,8 @@ def on_session_end(ctx: ApplyContext, session: Session) -> None:
         _supersede(ctx)
 
 
-def _introduce(ctx: ApplyContext, digest: bytes, content: bytes) -> Version:
-    """Store a version as the newest, with all its task types. After an error, nothing has changed."""
+def _introduce(ctx: ApplyContext, digest: bytes, content: bytes, *, is_late: bool) -> Version:
+    """Store a version with all its task types, as the newest unless it is late. After an error, nothing has changed."""
     if len(content) > limits.MANIFEST_BYTES_MAX:
         raise PayloadTooLarge(
             f"the app's manifest has {len(content):,} bytes, but the limit is {limits.MANIFEST_BYTES_MAX:,}. Split the "
@@ -76,7 +79,7 @@ def _introduce(ctx: ApplyContext, digest: bytes, content: bytes) -> Version:
     else:
         _make_capacity(ctx, version)
         ctx.txn.put(Table.KEYS, keys.manifest(digest), content)
-    version.position = keys.POSITION.pack(*ctx.next_position())
+    version.position = (_BEFORE_THE_LOG if is_late else b"") + keys.POSITION.pack(*ctx.next_position())
     version.save_state(ctx.txn)
     versions[digest] = version
     return version

@@ -60,12 +60,15 @@ class ManifestIndex:
     def find(self, type_: str, queue: str) -> Version | None:
         """Return the version that applies to a task.
 
-        For a queue that the submitter chose, versions that serve it come first, and then those that declare it.
+        For a queue that the submitter chose, versions that serve it come first, and then those that declare it. For
+        the default queue, those come first whose API keys allow the declared queue, because only they can publish it.
         """
         allowed = [version for version in self.by_type.get(type_, ()) if queue in version.scope]
         if len(allowed) > 1 and queue != DEFAULT_QUEUE:
             serving = [version for version in allowed if queue in version.queues]
             allowed = serving or [version for version in allowed if version.tasks[type_].queue == queue] or allowed
+        elif len(allowed) > 1:
+            allowed = [version for version in allowed if version.tasks[type_].queue in version.scope] or allowed
         return allowed[0] if allowed else None
 
     def declared_queue(self, type_: str) -> str | None:

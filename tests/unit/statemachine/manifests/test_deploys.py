@@ -10,6 +10,7 @@ from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse, Settlement
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine import salvage
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -43,6 +44,16 @@ def test_newest_connected_version_applies_and_the_last_one_persists():
     assert timeout_of(d) == 1
     d.execute(c.SessionsEnd([SESSION, THIRD]))
     assert (timeout_of(d), len(d.machine.manifests.versions)) == (1, 1)
+
+
+def test_worker_from_before_the_format_switch_does_not_replace_the_version_that_caused_it():
+    d = Driver()
+    d.open_session(SESSION, TYPES, ["mail"])
+    start(d, OTHER, declaration(timeout_ms=2))
+    d.execute(c.ManifestDeclare(SESSION, [declaration(timeout_ms=1)], [], is_late=True))
+    assert timeout_of(d) == 2
+    d.execute(c.SessionClose(OTHER))
+    assert timeout_of(d) == 1
 
 
 def test_version_keeps_the_types_and_queues_that_no_other_takes_over():
@@ -109,6 +120,22 @@ def test_full_cluster_evicts_only_dormant_versions(monkeypatch):
     d.execute(c.SessionClose(SESSION))
     assert start(d, OTHER, declaration("other")) is None
     assert timeout_of(d) is None
+
+
+@pytest.mark.parametrize(
+    ("table", "prefix"),
+    [(Table.KEYS, keys.manifest()), (Table.KEYS, keys.manifest_state(b"")), (Table.SESSIONS, SESSION)],
+    ids=["manifest", "state", "session"],
+)
+def test_store_can_be_salvaged_without_a_row_that_a_manifest_needs(table, prefix):
+    d = Driver()
+    start(d, SESSION, declaration(timeout_ms=1))
+    key, _value = d.txn.first(table, prefix, keys.prefix_end(prefix))
+    d.txn.delete(table, key)
+    assert salvage.repair(d.txn) == {}
+    d.restart()
+    start(d, OTHER, declaration(timeout_ms=1))
+    assert timeout_of(d) == 1
 
 
 def start_limited(format_, uses, count=1):
