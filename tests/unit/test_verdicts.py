@@ -24,7 +24,16 @@ def test_verdicts_keep_their_delay_and_message() -> None:
 
 @pytest.mark.parametrize(
     ("value", "seconds"),
-    [("20", 20), (" 0.5 ", 0.5), (None, 1), ("", 1), (-0.01, 0), (Decimal(2), 2), ("Sun Nov  6 08:49:37 1994", 0)],
+    [
+        ("20", 20),
+        ("3, 5", 5),
+        (" 0.5 ", 0.5),
+        (None, 1),
+        ("", 1),
+        (-0.01, 0),
+        (Decimal(2), 2),
+        ("Sun Nov  6 08:49:37 1994", 0),
+    ],
 )
 def test_retry_after_header_is_accepted(value: str | None, seconds: float) -> None:
     assert Snooze(value).seconds == RetryAfter(value).seconds == seconds
