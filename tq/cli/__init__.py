@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tq.cli.startup import permanent_imports
+
 
 def program() -> None:
     """Run the command line.
@@ -10,7 +12,8 @@ def program() -> None:
     is installed, the command exits with installation instructions.
     """
     try:
-        from tq.cli.main import main
+        with permanent_imports():
+            from tq.cli.main import main
     except KeyboardInterrupt:
         # 130 is the conventional exit status after SIGINT.
         raise SystemExit(130) from None

@@ -11,6 +11,7 @@ from tq import portability
 from tq.cli.base import reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import completion, shared
+from tq.cli.startup import permanent_imports
 
 
 def register(app: typer.Typer) -> None:
@@ -65,10 +66,11 @@ def run(
     Example: tq broker --config n1.toml
     """
     portability.require_unix("`tq broker`")
-    from tq.config import describe_ignored_variables, load
-    from tq.errors import ConfigError
-    from tq.model import cbor
-    from tq.observability import log_setup
+    with permanent_imports():
+        from tq.config import describe_ignored_variables, load
+        from tq.errors import ConfigError
+        from tq.model import cbor
+        from tq.observability import log_setup
 
     if not cbor.HAS_STRICT_DECODER:  # This node would accept tasks that the other nodes reject.
         raise ConfigError("cannot start a broker: cbor2 is too old. Run `pip install 'cbor2>=6.3,<7'`")
@@ -81,6 +83,7 @@ def run(
         log_setup.redirect_output_to_json()
     for text in describe_ignored_variables(os.environ):
         print_message(text)
-    from tq.broker.run import main
+    with permanent_imports():
+        from tq.broker.run import main
 
     raise typer.Exit(main(loaded.config))

@@ -14,6 +14,7 @@ from tq.cli import times
 from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, shared
+from tq.cli.startup import permanent_imports
 
 
 def register(app: typer.Typer) -> None:
@@ -111,10 +112,11 @@ def run(
     Example: tq worker mail:app --concurrency 8 --queues urgent,default
     """
     portability.require_unix("`tq worker`")
-    from tq.client.sync_client import brokers_default
-    from tq.observability import log_setup
-    from tq.protocol.addresses import parse
-    from tq.worker.run import WorkerOptions, main
+    with permanent_imports():
+        from tq.client.sync_client import brokers_default
+        from tq.observability import log_setup
+        from tq.protocol.addresses import parse
+        from tq.worker.run import WorkerOptions, main
 
     if log_format.lower() == "json":
         log_setup.redirect_output_to_json()
