@@ -11,7 +11,7 @@ import inspect
 import re
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Any, Final, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from tq.app.call_limits import CallLimits
 from tq.app.declarations import compute_keys, require_limits
@@ -38,13 +38,16 @@ from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
 from tq.util.event_loop import current_loop_library
 from tq.verdicts import Fatal
+from tq.worker import durable
 from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.inputs import INPUT_STATE, Inputs
 from tq.worker.attempts.outcomes import Continuation, Delegation, Result
 from tq.worker.context import Context
 from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches
-from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
 from tq.worker.durable.unreadable import pause_at_stored_outcome
+
+if TYPE_CHECKING:
+    import tq.worker.durable.retry_check  # noqa: F401 - `durable` loads it on first use
 
 Arguments = tuple[list[Any], dict[str, Any]]
 """The positional and keyword arguments of a call."""
@@ -120,7 +123,7 @@ class TaskInvoker:
         # Register this thread as the function's own, and whether every recorded step must be replayed (``is_durable``).
         step_log.enter_function(is_durable=self._is_durable)
         # If this is a retry, first replay the failed attempts, to verify that the code has not changed.
-        check_failed_attempts(step_log, call)
+        durable.retry_check.check_failed_attempts(step_log, call)
         with step_log.checking_end():  # Pause the task if the function ends without making all the recorded calls.
             return call()
 
@@ -190,7 +193,7 @@ class TaskInvoker:
         # (``is_durable``).
         step_log.enter_function(is_durable=self._is_durable)
         # If this is a retry, first replay the failed attempts, to verify that the code has not changed.
-        await acheck_failed_attempts(step_log, call)
+        await durable.retry_check.acheck_failed_attempts(step_log, call)
         # Pause the task if the function ends without making all the recorded calls.
         with step_log.checking_end():
             return await call()

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from tq.app.durable.first import Contender
-from tq.app.durable.receive_signal import contend, receive
-from tq.app.durable.send_signal import Receiver, send
 from tq.app.effects import Effects, arun_effects, run_effects
 from tq.app.handle import TaskHandle
 from tq.app.interfaces import AppInterface
@@ -21,6 +18,8 @@ from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.util.event_loop import current_loop_library
 
 if TYPE_CHECKING:
+    from tq.app.durable.first import Contender
+    from tq.app.durable.send_signal import Receiver
     from tq.worker.context import Context
 
 T = TypeVar("T")
@@ -77,6 +76,8 @@ class Signal(Generic[T]):
             InvalidState: The call was made inside a step, or on an event loop.
             NotInHandler: No worker is running this code.
         """
+        from tq.app.durable.receive_signal import receive
+
         if current_loop_library():
             raise InvalidState(
                 f"cannot call `receive()` for signal {self.name!r} in an `async def` task, because it would block the "
@@ -90,6 +91,8 @@ class Signal(Generic[T]):
 
         If the call is cancelled, for example because it lost a race, the signal stays in the mailbox.
         """
+        from tq.app.durable.receive_signal import receive
+
         value: T = await arun_effects(receive(self, timeout))
         return value
 
@@ -163,10 +166,14 @@ class Signal(Generic[T]):
 
     def contend(self, context: Context) -> Contender:
         """Return the object through which ``first`` waits for this signal together with other things."""
+        from tq.app.durable.receive_signal import contend
+
         return contend(self, context)
 
     def _send(self, to: TaskHandle[Any] | Receiver, value: T, idempotency_key: str | None) -> Effects[TaskHandle[Any]]:
         """Send the signal to a task that is given by handle, ID or unique key, and return that task's handle."""
+        from tq.app.durable.send_signal import send
+
         if isinstance(to, TaskHandle):
             yield from send(self, to.id, value, idempotency_key)
             return to
@@ -179,6 +186,8 @@ class Signal(Generic[T]):
         ``call`` is a workflow, but it must consist of a single task call. That task must not have a compensation (the
         ``undo`` option), because the request carries only one task and could not register another.
         """
+        from tq.app.durable.send_signal import send
+
         node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")

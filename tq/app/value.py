@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any, Generic, TypeVar
 
 from tq.app.durable.context import context_outside_step
-from tq.app.durable.set_value import set_value
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
 from tq.app.interfaces import AppInterface, codec_of
@@ -81,6 +80,8 @@ class Value(Generic[T]):
         if context is not None and context.channel is not None:
             if isinstance(context, BatchContext):
                 context.reject(f"set the value {self.name!r}")
+            from tq.app.durable.set_value import set_value
+
             set_value(context, self.name, value, self.hint, content_type, data)
 
     def _check_readable(self, task_type: str, task_codec: Codec) -> None:

@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import attrs
 
+from tq.util.records import frozen
+
 LOGIN_MS: Final = 12 * 3_600_000
 CLUSTER_DIGITS: Final = 12
 _PATTERN: Final = re.compile(
@@ -21,7 +23,7 @@ _PATTERN: Final = re.compile(
 )
 
 
-@attrs.frozen
+@frozen
 class Login:
     """A parsed login. ``text`` is the complete token, which is a credential, so it is excluded from ``repr``."""
 

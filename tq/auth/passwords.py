@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from tq.errors import InvalidRequest, Unsupported
+from tq.util.records import frozen
 
 if TYPE_CHECKING:
     from passlib.context import CryptContext
@@ -21,7 +22,7 @@ SECRET_CHARS_MIN: Final = 12
 SECRET_CHARS_MAX: Final = 1_000
 
 
-@attrs.frozen
+@frozen
 class PasswordKey:
     """The name of an API key and its password."""
 

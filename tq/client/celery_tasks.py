@@ -15,6 +15,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
+from tq.util.records import frozen
 from tq.util.redact import mask_secrets
 
 READ_BYTES_MAX: Final = limits.MIB
@@ -25,6 +26,8 @@ BODY_PREFIX: Final = b'{"body": "'
 RESULT_KEY: Final = "celery-task-meta-"
 NO_TAG: Final = "00000000-0000-0000-0000-000000000000"
 """The delivery tag of a message that takes its ID from its tq task, such as one that a schedule submits repeatedly."""
+REVOKED_TYPE: Final = "tq.revoked"
+"""The type of a placeholder that occupies the ID of a task that was revoked before it reached the brokers."""
 TEXT_CHARS_MAX: Final = 2_048
 CHAIN_LENGTH_MAX: Final = 100
 ERROR_STATES: Final = ("FAILURE", "RETRY", "REVOKED")
@@ -36,7 +39,7 @@ _TOKEN_PATTERN: Final = re.compile(
 )
 
 
-@attrs.frozen
+@frozen
 class CeleryTask:
     """Celery's metadata for a task that was sent through tq's Celery transport.
 

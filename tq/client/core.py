@@ -61,8 +61,6 @@ from itertools import count
 from operator import attrgetter
 from typing import Any, Final
 
-import attrs
-
 from tq.client.calls import (
     OUTCOME_UNKNOWN_ADVICE,
     READ_POLLS,
@@ -111,6 +109,7 @@ from tq.protocol.peer import (
     to_request_id,
 )
 from tq.system import Clock, Random
+from tq.util.records import frozen
 
 IN_FLIGHT_MAX: Final = 1_000  # Below the broker's limit, because abandoned calls still count there.
 CROWDED_IN_FLIGHT: Final = 900
@@ -141,7 +140,7 @@ class State(enum.Enum):
     CLOSED = "closed"
 
 
-@attrs.frozen
+@frozen
 class Connect:
     """Tells the driver to open a socket within ``within_ms``, and to call ``on_connected`` or ``on_connect_failed``."""
 
@@ -149,19 +148,19 @@ class Connect:
     within_ms: int = CONNECT_TIMEOUT_MS
 
 
-@attrs.frozen
+@frozen
 class Close:
     """Tells the driver to close the socket, which the core no longer uses."""
 
 
-@attrs.frozen
+@frozen
 class Wait:
     """Tells the driver to wait for I/O or a new call, at most until the monotonic time ``until_ms`` if it is set."""
 
     until_ms: int | None
 
 
-@attrs.frozen(eq=False)
+@frozen(eq=False)
 class FindLeader:
     """Tells the driver to look for the leader in the background, and to call ``on_leader_found`` if it succeeds."""
 

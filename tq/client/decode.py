@@ -39,14 +39,9 @@ from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
 from tq.model.views import AttemptView, ProgressView, QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol.grants import GrantRow
+from tq.util.records import field_names
 from tq.util.redact import mask_secrets
 
-_TASK_FIELDS = {field.name for field in attrs.fields(TaskInfo)}
-_ATTEMPT_FIELDS = {field.name for field in attrs.fields(Attempt)}
-_SETTINGS_FIELDS = {field.name for field in attrs.fields(QueueSettings)}
-_QUEUE_FIELDS = {field.name for field in attrs.fields(QueueInfo)}
-_JOB_FIELDS = {field.name for field in attrs.fields(Job)}
-_WORKER_FIELDS = {field.name for field in attrs.fields(WorkerInfo)}
 _TIMESTAMP_STEMS = {"created", "due", "started", "ended", "expires", "deadline", "opened", "heard", "oldest_ready"}
 
 PREVIEW_CHARS_MAX: Final = 200
@@ -64,9 +59,9 @@ def _convert_times(row: Mapping[str, Any]) -> dict[str, Any]:
     return converted
 
 
-def _collect_unknown_fields(values: dict[str, Any], field_names: set[str]) -> dict[str, Any]:
+def _collect_unknown_fields(values: dict[str, Any], known: frozenset[str]) -> dict[str, Any]:
     """Move the fields that this version does not recognize into ``values["more"]``, and return ``values``."""
-    unknown = {name: values.pop(name) for name in list(values) if name not in field_names}
+    unknown = {name: values.pop(name) for name in list(values) if name not in known}
     values["more"] = unknown
     return values
 
@@ -77,7 +72,7 @@ def _error_tuple(value: Any) -> tuple[str, ...] | None:
 
 def task_info(row: TaskView, index: int) -> TaskInfo:
     """Decode a task from a GET, LIST or WAIT reply that was read at the log index ``index``."""
-    values = _collect_unknown_fields(_convert_times(row), _TASK_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(TaskInfo))
     values["id"] = to_text(values["id"])
     values["state"] = state_name(values["state"])
     values["error"] = _error_tuple(values.get("error"))
@@ -131,7 +126,7 @@ def progress(row: ProgressView | None) -> Progress | None:
 
 def attempt(row: AttemptView) -> Attempt:
     """Decode one attempt from a task's history. Times become seconds, and unrecognized fields are kept in ``more``."""
-    values = _collect_unknown_fields(_convert_times(row), _ATTEMPT_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(Attempt))
     values["error"] = _error_tuple(values.get("error"))
     return Attempt(**values)
 
@@ -174,7 +169,7 @@ def explanation(why: str, row: WireFacts) -> Explanation:
 
 def queue_info(row: QueueView) -> QueueInfo:
     """Decode a queue's task counts and settings. ``ready_types`` lists the types of the tasks that are ready to run."""
-    values = _collect_unknown_fields(_convert_times(row), _QUEUE_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(QueueInfo))
     values["settings"] = queue_settings(cast("QueueSettingsView", values.get("settings") or {}))
     values["ready_types"] = tuple(values.get("ready_types", ()))
     if "oldest_blocked_id" in values:
@@ -184,7 +179,7 @@ def queue_info(row: QueueView) -> QueueInfo:
 
 def queue_settings(row: QueueSettingsView) -> QueueSettings:
     """Decode a queue's settings from a QUEUES or SET_QUEUE reply."""
-    values = _collect_unknown_fields(_convert_times(row), _SETTINGS_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(QueueSettings))
     pause, retry = values.get("paused"), values.get("retry")
     if pause is not None:
         values["paused"] = QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
@@ -205,7 +200,7 @@ def failure_group(row: dict[str, Any]) -> FailureGroup:
 
 def job(row: dict[str, Any]) -> Job:
     """Decode the status of a bulk retry, purge or cancellation."""
-    values = _collect_unknown_fields(_convert_times(row), _JOB_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(Job))
     # Unrecognized fields were moved to "more". ``Job`` has no attribute for them, so drop them.
     del values["more"]
     values |= {
@@ -259,7 +254,7 @@ def _timings(row: TimingsRow) -> Timings:
 
 def worker_info(row: WorkerView) -> WorkerInfo:
     """Decode a worker session. Times become seconds, and unrecognized fields are kept in ``more``."""
-    values = _collect_unknown_fields(_convert_times(row), _WORKER_FIELDS)
+    values = _collect_unknown_fields(_convert_times(row), field_names(WorkerInfo))
     values["session"] = to_text(values["session"])
     values["types"] = tuple(values["types"])
     values["queues"] = tuple(values["queues"])

@@ -10,17 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 
-import attrs
-
 from tq.client.calls import Call, RequestFactory, Subscription
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
+from tq.util.records import frozen
 
 T = TypeVar("T")
 R = TypeVar("R", bound=m.Message)
 
 
-@attrs.frozen
+@frozen
 class SendRequest:
     """Send a request and wait for its reply."""
 
@@ -28,7 +27,7 @@ class SendRequest:
     deadline_ms: int | None
 
 
-@attrs.frozen
+@frozen
 class StartRequest:
     """Send a request and return its ``Call`` immediately, so that several requests can be in flight."""
 
@@ -36,14 +35,14 @@ class StartRequest:
     deadline_ms: int | None
 
 
-@attrs.frozen
+@frozen
 class AwaitReply:
     """Wait for the reply to a call that ``StartRequest`` returned."""
 
     call: Call
 
 
-@attrs.frozen
+@frozen
 class Subscribe:
     """Open a subscription and wait until the broker confirms it. If that fails, the subscription is closed."""
 
@@ -51,7 +50,7 @@ class Subscribe:
     deadline_ms: int
 
 
-@attrs.frozen
+@frozen
 class Pause:
     """Wait for ``wait_ms`` milliseconds."""
 

@@ -21,6 +21,7 @@ from tq.errors import Conflict, TqError, from_wire
 from tq.model import cursors
 from tq.model.enums import EVENT_KINDS, JOB_OPERATIONS, STATE_NAMES, SUBMIT_OUTCOMES
 from tq.model.task_spec import Spec
+from tq.util.records import frozen
 
 Outcome = Literal["applied", "already"]
 
@@ -88,7 +89,7 @@ class Submitted:
         return cls(existing_id or raw_id, name, state_name(state), rejection)
 
 
-@attrs.frozen
+@frozen
 class Changed:
     """The outcome of cancelling, retrying or purging one task in a batch.
 
@@ -109,7 +110,7 @@ class Changed:
         return cls(to_text(id), state_name(state), decode_error(error))
 
 
-@attrs.frozen
+@frozen
 class Job:
     """The status of a bulk operation, which retries, purges or cancels all tasks that match a filter.
 
@@ -171,7 +172,7 @@ class Job:
         )
 
 
-@attrs.frozen
+@frozen
 class DryRun:
     """A preview of a bulk operation, as returned by ``Client.dry_run``.
 
@@ -197,7 +198,7 @@ class DryRun:
 # ---- Tasks and events --------------------------------------------------------------------------------
 
 
-@attrs.frozen
+@frozen
 class Page:
     """One page of a task listing.
 
@@ -225,7 +226,7 @@ class Page:
         return None if reached_ms is None else reached_ms / 1000
 
 
-@attrs.frozen
+@frozen
 class Explanation:
     """An explanation of why a task is in its current state, as returned by ``Client.explain``.
 
@@ -238,7 +239,7 @@ class Explanation:
     facts: dict[str, Any]
 
 
-@attrs.frozen
+@frozen
 class TaskEvent:
     """A change to a task, group or queue, as delivered by ``Client.events``.
 
@@ -356,7 +357,7 @@ class Grant:
         return self.spec.tags
 
 
-@attrs.frozen
+@frozen
 class CancelRequest:
     """A request for a worker to stop a running task. Confirm it with ``Session.cancelled``.
 
@@ -377,7 +378,7 @@ class CancelRequest:
         return cls(to_text(task_id), fence, grace_ms / 1000)
 
 
-@attrs.frozen
+@frozen
 class MessageBatch:
     """The publish/subscribe messages returned by ``Client.subscribe``.
 
@@ -397,7 +398,7 @@ MessageBatch.__init__ = renamed_parameters(words="messages")(MessageBatch.__init
 Heard = MessageBatch  # Pickles of earlier releases contain this name.
 
 
-@attrs.frozen
+@frozen
 class Beat:
     """The broker's response to ``Session.heartbeat``.
 
@@ -412,7 +413,7 @@ class Beat:
     drain: bool
 
 
-@attrs.frozen
+@frozen
 class WorkerInfo:
     """An open worker session, as returned by ``Client.workers``.
 
@@ -443,7 +444,7 @@ class WorkerInfo:
     more: dict[str, Any] = attrs.field(factory=dict)
 
 
-@attrs.frozen
+@frozen
 class FailureGroup:
     """A group of tasks that failed with the same queue, task type, error class and location.
 
@@ -478,7 +479,7 @@ class FailureGroup:
     compensated: int = 0
 
 
-@attrs.frozen
+@frozen
 class Mark:
     """A cluster event that can explain a change in a ``History`` series.
 
@@ -493,7 +494,7 @@ class Mark:
     facts: dict[str, Any]
 
 
-@attrs.frozen
+@frozen
 class RunTimes:
     """Sampled wait and run times of the tasks of one type that completed in the last hour. See ``Timings``.
 
@@ -516,7 +517,7 @@ class RunTimes:
     wait_slow: float | None = None
 
 
-@attrs.frozen
+@frozen
 class Timings:
     """Wait and run time percentiles of the tasks that completed in one period.
 
@@ -541,7 +542,7 @@ class Timings:
     run: tuple[float, ...] | None
 
 
-@attrs.frozen
+@frozen
 class History:
     """Time series of recent task activity, as returned by ``Client.history``.
 
@@ -584,7 +585,7 @@ class History:
     timing_totals: tuple[Timings, ...] = ()
 
 
-@attrs.frozen
+@frozen
 class QueuePause:
     """The details of a paused queue or schedule.
 
@@ -599,7 +600,7 @@ class QueuePause:
     reason: str | None = None
 
 
-@attrs.frozen
+@frozen
 class QueueSettings:
     """A queue's pause status, limits, retention periods and task defaults.
 
@@ -639,7 +640,7 @@ class QueueSettings:
     wait_max: float | None = None
 
 
-@attrs.frozen
+@frozen
 class QueueInfo:
     """A queue's task counts by state and its settings, as returned by ``Client.queues``.
 
@@ -716,7 +717,7 @@ class QueueInfo:
         return self.waiting - self.asleep + self.scheduled + self.pending_total
 
 
-@attrs.frozen
+@frozen
 class BackupPart:
     """One chunk of a backup, as returned by ``Client.read_backup``.
 

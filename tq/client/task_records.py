@@ -19,6 +19,7 @@ from tq.client.ids import TaskId
 from tq.client.name_hints import RETRY_HINTS, with_keyword_hints
 from tq.client.validation import Moment
 from tq.model.enums import FINAL_STATE_NAMES
+from tq.util.records import frozen
 from tq.verdicts import RetryAfter
 
 CONTENT_TYPE_DEFAULT = "application/octet-stream"
@@ -77,7 +78,7 @@ class Retry:
         return RetryAfter(seconds, message)
 
 
-@attrs.frozen
+@frozen
 class Unique:
     """A deduplication key. While one task holds the key, submissions with the same key create no new task.
 
@@ -102,7 +103,7 @@ class Unique:
     seconds: float | None = None
 
 
-@attrs.frozen
+@frozen
 class Debounce:
     """A debounce rule: when tasks with the same key are submitted in quick succession, only the last one runs.
 
@@ -126,7 +127,7 @@ class Debounce:
     at_most: float | None = None
 
 
-@attrs.frozen
+@frozen
 class After:
     """A dependency on the outcome of another task or group, for use in ``depends_on``.
 
@@ -283,7 +284,7 @@ class TaskFields(SubmissionOptions, total=False):
 # ---- Task status -------------------------------------------------------------------------------------
 
 
-@attrs.frozen
+@frozen
 class Attempt:
     """One past attempt in a task's history.
 
@@ -313,7 +314,7 @@ class Attempt:
     more: dict[str, Any] = attrs.field(factory=dict)
 
 
-@attrs.frozen
+@frozen
 class Progress:
     """The latest progress report of a running task.
 
@@ -330,7 +331,7 @@ class Progress:
     at: float | None = None
 
 
-@attrs.frozen
+@frozen
 class RunningStep:
     """A durable task's step that is currently running, as listed in ``TaskInfo.running_steps``.
 
@@ -345,7 +346,7 @@ class RunningStep:
     started_at: float
 
 
-@attrs.frozen
+@frozen
 class DivergenceInfo:
     """The reason why a durable task is paused: its code no longer matches its step history.
 
@@ -382,7 +383,7 @@ class DivergenceInfo:
     may_repeat: tuple[str, ...] = ()
 
 
-@attrs.frozen
+@frozen
 class TaskInfo:
     """A snapshot of a task's state, as returned by ``Client.get``, ``Client.wait`` and ``Client.list``.
 

@@ -10,12 +10,13 @@ import attrs
 
 from tq.errors import InvalidRequest
 from tq.model import cbor
+from tq.util.records import frozen
 
 FORMAT: Final = 1
 NO_INPUTS: Final[list[Any]] = [[], []]
 
 
-@attrs.frozen
+@frozen
 class ExportedHistory:
     """Everything that is needed to replay one task without a broker.
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-import attrs
-
 from tq.model.hooks import HookDeclaration
+from tq.util.records import frozen
 
 FEATURE: Final = "manifests"
 
@@ -58,7 +57,7 @@ class LimitDeclaration(NamedTuple):
         return [self.name, self.kind, self.value]
 
 
-@attrs.frozen
+@frozen
 class Manifest:
     """The declarations of an app. A worker that runs bare handlers has an empty manifest."""
 

@@ -90,7 +90,9 @@ class CachingResolver:
 
 def resolve_numeric(address: Address) -> list[AddressInfo]:
     """Return the socket addresses of an IP address without a DNS lookup, or an empty list for a host name."""
+    host, port = address
     try:
-        return socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        # A string would make Python import the IDNA codec, which an IP address does not need.
+        return socket.getaddrinfo(host.encode("ascii"), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except (OSError, UnicodeError):
         return []

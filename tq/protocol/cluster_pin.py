@@ -25,6 +25,7 @@ import attrs
 from tq import limits
 from tq.protocol.messages import HelloReply
 from tq.protocol.peer import ALONE, REMOVED, RESTORED, Address, ConnectionLost
+from tq.util.records import define
 
 NO_CLUSTER: Final = bytes(limits.ID_BYTES)
 """The cluster ID of a node that has not joined a cluster yet. Such a node accepts no work."""
@@ -35,7 +36,7 @@ class WrongBroker(ConnectionLost):
     """A broker answered HELLO, but this program must not use it."""
 
 
-@attrs.define(eq=False)
+@define(eq=False)
 class ClusterPin:
     """The identity of the cluster that a program reached first, which keeps it from using another by accident.
 
@@ -141,7 +142,7 @@ class ClusterPin:
             self.on_replaced(old, cluster_id, address)
 
 
-@attrs.define
+@define
 class ReplacementSearch:
     """One connection's search for its original cluster, after a possible replacement cluster has answered.
 

@@ -12,13 +12,14 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
 from tq.util.interrupt_safe import Event
+from tq.worker import durable
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
 from tq.worker.attempts.old_names import Channel, Teller
@@ -26,10 +27,12 @@ from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
 from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
 from tq.worker.durable.branches import CURRENT_CONTEXT, CURRENT_STEP
-from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import cluster_too_old
 from tq.worker.handlers import PermanenceCheck
 from tq.worker.process_state import forks
+
+if TYPE_CHECKING:
+    import tq.worker.durable.step_log  # noqa: F401 - `durable` loads it on first use
 
 __all__ = [
     "CURRENT", "Aside", "Channel", "Context", "Teller", "current", "is_last", "is_last_attempt", "is_worker",
@@ -106,7 +109,7 @@ class Context(AttemptState):
         self.order_key = order_key
         self.max_attempts = max_attempts
         if remembered is not None:
-            self.step_log = StepLog(self, remembered)
+            self.step_log = durable.step_log.StepLog(self, remembered)
 
     def __repr__(self) -> str:
         return f"<Context {self.type} {self.id} attempt {self.attempt} fence {self.fence}>"
@@ -293,7 +296,7 @@ class Context(AttemptState):
         """
         return checkpoints.asave_checkpoint(self, data)
 
-    def ensure_step_log(self) -> StepLog:
+    def ensure_step_log(self) -> durable.step_log.StepLog:
         """Return the task's step history, creating it on first use.
 
         If some brokers are too old to store a step history, this raises a ``Snooze`` exception. That postpones the
@@ -305,7 +308,7 @@ class Context(AttemptState):
             if self.step_log is None:
                 if self.channel is not None and not self.channel.supports_steps:
                     raise cluster_too_old()
-                self.step_log = StepLog(self, None)
+                self.step_log = durable.step_log.StepLog(self, None)
             return self.step_log
 
 

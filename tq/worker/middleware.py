@@ -17,6 +17,7 @@ import attrs
 from tq.errors import ConfigError
 from tq.model.enums import FAIL
 from tq.protocol.outcomes import FailureBody
+from tq.util.records import frozen
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
 from tq.worker.attempts.failure import Failure, FailureCallback
 from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
@@ -27,7 +28,7 @@ from tq.worker.lazy_resources import inject
 Function = Callable[[bytes, Context], Any]
 
 
-@attrs.frozen
+@frozen
 class Outcome:
     """The result or exception of an attempt, as passed to ``Middleware.after``.
 

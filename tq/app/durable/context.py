@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from functools import partial
 from types import FrameType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from tq import limits
 from tq.client.validation import to_ms
@@ -13,7 +13,9 @@ from tq.errors import InvalidState
 from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
-from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from types import ModuleType
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 from uuid import UUID
 
 from tq import limits
@@ -18,11 +18,14 @@ from tq.errors import InvalidState, NotInHandler, PayloadTooLarge
 from tq.model.enums import RUN_HEADER
 from tq.model.handover_record import IDS_MAX
 from tq.util.event_loop import current_loop_task
+from tq.worker import durable
 from tq.worker.attempts.outcomes import Continuation
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP, is_cancellation
 from tq.worker.durable.continuation import ContinueAsNew, request_continuation
-from tq.worker.durable.retry_check import CHECK
+
+if TYPE_CHECKING:
+    import tq.worker.durable.retry_check  # noqa: F401 - `durable` loads it on first use
 
 _ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8}\b", re.IGNORECASE)
 _VALUES_MAX: Final = 2_000_000  # A pickled object can refer to far more than is serialized.
@@ -44,7 +47,9 @@ def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge.of("payload", len(payload), limits.PAYLOAD_BYTES_MAX, "the arguments of the next run")
     continuation = Continuation(content_type, payload)
-    if CHECK.get() is None:  # Otherwise the function only replays a failed attempt, and the retry follows.
+    if (
+        durable.retry_check.CHECK.get() is None
+    ):  # Otherwise the function only replays a failed attempt, and the retry follows.
         passed_ids = find_ids((args, kwargs))
         # A run without steps needs a history too, if it may be passing on a child of its own or of an earlier run.
         early_count = len(context.early_submissions or ())

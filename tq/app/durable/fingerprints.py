@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tq.app.definition import TaskCall
 from tq.app.durable.history_secrets import get_secret, seal
@@ -27,7 +27,9 @@ from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded, is_default, is_randomized
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
-from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 Combine = Callable[[list[bytes]], bytes]
 

@@ -11,15 +11,17 @@ are unfinished, and equal arguments would be recognizable across tasks.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tq.app.durable.step_keys import digest
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import fail_attempt, guarded
 from tq.model import step_record
 from tq.system import RealRandom
-from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.unreadable import pause_at_stored_outcome
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 SECRET_BYTES: Final = 32
 STEPS: Final = ""

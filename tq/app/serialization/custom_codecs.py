@@ -7,13 +7,15 @@ take a path that no replay repeats, or end in the middle of a replay and be paus
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
-from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 T = TypeVar("T")
 TRIES_MAX: Final = 3

@@ -18,6 +18,7 @@ from tq.app.options import Options
 from tq.client.models import TaskInfo
 from tq.client.specs import After, TaskSpec
 from tq.model.enums import PROMISE_KEY_HEADER
+from tq.util.records import frozen
 
 SKIP_FAILED_MARKER: Final = "*"
 KEEP_FAILED_MARKER: Final = "+"
@@ -63,7 +64,7 @@ class NodeTask:
     def decode(self, info: TaskInfo) -> Any: ...
 
 
-@attrs.frozen
+@frozen
 class TaskNode:
     """One task call in a workflow.
 
@@ -146,7 +147,7 @@ class TaskNode:
         return attrs.evolve(spec, id=id, depends_on=tuple(dependencies))
 
 
-@attrs.frozen
+@frozen
 class GroupNode:
     """A group in a workflow.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, Final, get_args, get_type_hints
 
 import attrs
@@ -43,7 +44,7 @@ _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 def check_message(message: m.Message) -> None:
     """Raise InvalidRequest if a text field of the request contains a secret."""
-    for name in _TEXT_FIELDS.get(type(message), ()):
+    for name in _text_fields(message.TYPE):
         check_text(getattr(message, name))
 
 
@@ -95,12 +96,16 @@ def _scan_spec(raw: bytes) -> TqError | None:
     return None
 
 
-def _text_fields(message_class: type[m.Message]) -> tuple[str, ...]:
+@cache
+def _text_fields(type_: int) -> tuple[str, ...]:
     """Return the names of a request's fields that can contain text, and must therefore be scanned for secrets.
 
     A worker's self-description (``WORKER_INFO_FIELD``) is left out, because secrets in it are masked instead of
     rejected.
     """
+    message_class = MESSAGES[type_]
+    if type_ not in REQUEST_TYPES or message_class in EXEMPT_MESSAGES:
+        return ()
     hints = get_type_hints(message_class)
     names = [field.name for field in attrs.fields(message_class)]
     return tuple([name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])])
@@ -112,11 +117,3 @@ def _can_contain_text(hint: Any) -> bool:
         return False
     arguments = get_args(hint)
     return any(map(_can_contain_text, arguments)) if arguments else True
-
-
-_TEXT_FIELDS: Final = {
-    kind: _text_fields(kind)
-    for type_, kind in MESSAGES.items()
-    if type_ in REQUEST_TYPES and kind not in EXEMPT_MESSAGES
-}
-"""The fields to scan, for each request class."""

@@ -19,13 +19,14 @@ from tq.client.operations.base import BaseOperations
 from tq.client.validation import absolute_ms, check_integer, check_text, check_texts, duration_ms
 from tq.errors import InvalidRequest, InvalidState, NotFound
 from tq.protocol import messages as m
+from tq.util.records import field_names, frozen
 from tq.util.redact import parse_key_reference
 
 KEEP_DEFAULT: Final = 86_400.0
 """How many seconds a rotated key's old secret stays valid, which allows time to distribute the new one."""
 
 
-@attrs.frozen
+@frozen
 class KeyInfo:
     """An API key's permissions and status.
 
@@ -75,7 +76,7 @@ class KeyInfo:
         )
 
 
-@attrs.frozen
+@frozen
 class Visitor:
     """A client's identity and permissions, as returned by ``Client.who_am_i``.
 
@@ -90,7 +91,7 @@ class Visitor:
     queues: tuple[str, ...] = ()
 
 
-@attrs.frozen
+@frozen
 class Change:
     """An entry in the audit log, as returned by ``Client.audit``.
 
@@ -340,7 +341,6 @@ def _expand_role(role: str | Iterable[str]) -> list[str]:
     return names_of(ROLES[role])
 
 
-_FIELDS: Final = {field.name for field in attrs.fields(KeyInfo)}
 _TIME_FIELDS: Final = {
     "created_ms": "created_at",
     "expires_ms": "expires_at",
@@ -357,7 +357,7 @@ def _decode_key_info(row: dict[str, Any]) -> KeyInfo:
         is_time = name in _TIME_FIELDS and value is not None
         values[_TIME_FIELDS.get(name, name)] = value / 1000 if is_time else value
     values["permissions"], values["queues"] = tuple(values["permissions"]), tuple(values["queues"])
-    unknown = {name: values.pop(name) for name in list(values) if name not in _FIELDS}
+    unknown = {name: values.pop(name) for name in list(values) if name not in field_names(KeyInfo)}
     return KeyInfo(**values, more=unknown)
 
 

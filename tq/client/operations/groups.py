@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, cast
 
-import attrs
-
 from tq import limits
 from tq.client import decode
 from tq.client.effects import Operation, SendRequest, expect_reply
@@ -24,9 +22,10 @@ from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.model.enums import PART_RESULT
 from tq.model.views import GroupView
 from tq.protocol import messages as m
+from tq.util.records import frozen
 
 
-@attrs.frozen
+@frozen
 class GroupSpec:
     """A new group of tasks, or additional members for an existing group, for use with ``Client.submit_groups``.
 
@@ -61,7 +60,7 @@ class GroupSpec:
         ]
 
 
-@attrs.frozen
+@frozen
 class GroupsSubmitted:
     """The outcome of ``Client.submit_groups``.
 
@@ -74,7 +73,7 @@ class GroupsSubmitted:
     groups: list[Submitted]
 
 
-@attrs.frozen
+@frozen
 class GroupInfo:
     """A group's state and member counts, as returned by ``Client.group``.
 

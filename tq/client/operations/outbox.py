@@ -32,6 +32,7 @@ from tq.model.task_spec import encode, parse
 from tq.protocol import messages as m
 from tq.protocol.addresses import format_address
 from tq.protocol.codec import decode
+from tq.util.records import define, frozen
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,7 +43,7 @@ SUBMIT_METHODS: Final = frozenset({"submit", "submit_spec", "submit_many", "subm
 """The client methods that write to an active outbox."""
 
 
-@attrs.frozen
+@frozen
 class OutboxEntry:
     """A stored submit request. For an atomic batch, ``id``, ``type`` and ``queue`` describe its first task.
 
@@ -73,13 +74,13 @@ class CommitHooks(Protocol):
     def on_commit(self, action: Callable[[], object]) -> None: ...
 
 
-@attrs.define
+@define
 class _OutboxScope:
     outbox: Outbox | None
     is_open: bool = True
 
 
-@attrs.frozen
+@frozen
 class _Buffer:
     """An outbox that collects requests in memory."""
 

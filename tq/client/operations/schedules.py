@@ -24,6 +24,7 @@ from tq.model import cron
 from tq.model.admin_options import SCHEDULE
 from tq.model.task_spec import Spec, parse
 from tq.protocol import messages as m
+from tq.util.records import field_names, frozen
 
 Misfire = Literal["once", "skip", "all"]
 Overlap = Literal["skip", "queue", "cancel", "allow"]
@@ -32,7 +33,7 @@ NO_ID: Final = bytes(limits.ID_BYTES)
 SINGLE_RUN_OPTIONS: Final = ("id", "not_before", "idempotency_key", "depends_on")
 
 
-@attrs.frozen
+@frozen
 class CronSpec:
     """A schedule for a periodic task, for use with ``Client.set_cron_spec``.
 
@@ -67,7 +68,7 @@ class CronSpec:
     jitter: float = 0.0
 
 
-@attrs.frozen
+@frozen
 class CronInfo:
     """A schedule's definition and status, as returned by ``Client.get_cron`` and ``Client.crons``.
 
@@ -452,7 +453,6 @@ def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidReq
 
 _DEFAULT_SPEC: Final = TaskSpec("")
 _TIMESTAMP_STEMS: Final = ("created", "changed", "last", "start", "end")
-_CRON_FIELDS: Final = {field.name for field in attrs.fields(CronInfo)}
 
 
 def decode_cron_info(row: Mapping[str, Any]) -> CronInfo:
@@ -473,5 +473,5 @@ def decode_cron_info(row: Mapping[str, Any]) -> CronInfo:
     values["task"] = parse(values["task"])
     pause = values["paused"]
     values["paused"] = None if pause is None else QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
-    unknown = {name: values.pop(name) for name in list(values) if name not in _CRON_FIELDS}
+    unknown = {name: values.pop(name) for name in list(values) if name not in field_names(CronInfo)}
     return CronInfo(**values, more=unknown)

@@ -20,6 +20,7 @@ from tq.client.clock import SteadyClock
 from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, PermissionDenied
+from tq.util.records import frozen
 
 MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
 CACHE_TTL_S: Final = 10.0
@@ -31,7 +32,7 @@ ANY_KEY: Final = ".*"
 FANOUT: Final = b"fanout"
 
 
-@attrs.frozen
+@frozen
 class ExchangeSnapshot:
     """An exchange as it was at the monotonic time ``read_s``. ``bindings`` maps each binding to its number."""
 

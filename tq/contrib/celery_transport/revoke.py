@@ -15,13 +15,13 @@ from typing import Any, Final
 from kombu.serialization import loads
 
 from tq import limits
+from tq.client.celery_tasks import REVOKED_TYPE
 from tq.client.operations.outbox import use_outbox
 from tq.client.sync_client import Client
 from tq.contrib.celery_transport import marks
 from tq.contrib.celery_transport.messages import RUN_BITS, decode_body, derive_task_id
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES
 from tq.contrib.celery_transport.worker_hooks import REVOKE_GRACE_S
-from tq.contrib.outbox.conflicts import REVOKED_TYPE
 from tq.errors import Conflict, NotFound, PermissionDenied, QueueFull
 
 _RUN_DIGITS: Final = RUN_BITS // 4

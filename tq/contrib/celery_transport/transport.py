@@ -43,7 +43,6 @@ from tq.contrib.celery_transport.pubsub import Publisher, Subscriber, TransientM
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES, DURABLE_QUEUE
 from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
-from tq.version import VERSION
 
 __all__ = ["Channel", "Transport"]
 
@@ -116,7 +115,7 @@ class Transport(virtual.Transport):
         self._process_state: tuple[int, Client, Publisher, Bindings] | None = None
         self._wakeup_timer: Any = None  # The event loop's periodic timer.
         self._get_process_state()
-        _install_worker_hooks()
+        _prepare_worker_hooks()
         exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
@@ -212,6 +211,8 @@ class Transport(virtual.Transport):
         return info
 
     def driver_version(self) -> str:
+        from tq.version import VERSION  # Reading the package metadata would slow down the first publish.
+
         return VERSION
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
@@ -318,17 +319,26 @@ class Transport(virtual.Transport):
             pass
 
 
-def _install_worker_hooks() -> None:
-    """If this process is a Celery worker, patch it for use with tq.
+def _prepare_worker_hooks() -> None:
+    """Install the worker hooks if this process runs Celery tasks, or when it starts to. Publishers do not need them."""
+    if "celery.app.trace" in sys.modules:  # Celery runs every task through this module.
+        _install_worker_hooks()
+    elif "celery" in sys.modules:
+        from celery.signals import worker_init
+
+        worker_init.connect(_install_worker_hooks)
+
+
+def _install_worker_hooks(**_signal_arguments: object) -> None:
+    """Patch Celery's worker for use with tq.
 
     Every task gets tq's extension of Celery's ``Request`` class, even if it declares its own class. That lets tq find a
     running task in order to stop it. Scheduled runs are also reported to Sentry and OpenTelemetry.
     """
-    if "celery.worker" in sys.modules:
-        from celery.worker import strategy
+    from celery.worker import strategy
 
-        from tq.contrib.celery_transport import scheduled_runs
-        from tq.contrib.celery_transport.request import create_request_cls
+    from tq.contrib.celery_transport import scheduled_runs
+    from tq.contrib.celery_transport.request import create_request_cls
 
-        strategy.create_request_cls = create_request_cls
-        scheduled_runs.install()
+    strategy.create_request_cls = create_request_cls
+    scheduled_runs.install()

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from tq.client.celery_tasks import REVOKED_TYPE
 from tq.client.models import Submitted
 from tq.client.operations.outbox import unpack, with_specs
 from tq.client.sync_client import Client
@@ -13,8 +14,6 @@ from tq.errors import NotFound, PermissionDenied
 from tq.model.enums import RUN_HEADER, VARIABLE_PAYLOAD_HEADER
 from tq.model.task_spec import Spec, encode, parse
 
-REVOKED_TYPE: Final = "tq.revoked"
-"""The type of a placeholder that occupies the ID of a task that was revoked before it reached the brokers."""
 _PAYLOAD: Final = 1
 
 

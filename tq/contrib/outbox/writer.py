@@ -10,8 +10,6 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
-import attrs
-
 from tq.client.operations.outbox import Outbox, OutboxEntry, use_outbox
 from tq.contrib.outbox.inserts import (
     COLUMNS,
@@ -23,6 +21,7 @@ from tq.contrib.outbox.inserts import (
     is_instance,
 )
 from tq.errors import InvalidRequest
+from tq.util.records import frozen
 
 
 def outbox(connection: Any) -> AbstractContextManager[None]:
@@ -43,7 +42,7 @@ def outbox(connection: Any) -> AbstractContextManager[None]:
     return use_outbox(_create_outbox(connection))
 
 
-@attrs.frozen
+@frozen
 class TableOutbox:
     """An outbox that inserts rows into ``tq_outbox`` by calling ``insert_rows``."""
 

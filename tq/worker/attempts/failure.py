@@ -7,13 +7,14 @@ from typing import Final
 
 import attrs
 
+from tq.util.records import frozen
 from tq.worker.context import Context
 
 TIMED_OUT: Final = "TimedOut"
 PAST_DEADLINE: Final = "DeadlineExceeded"
 
 
-@attrs.frozen
+@frozen
 class Failure:
     """A failed attempt.
 

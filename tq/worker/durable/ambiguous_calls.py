@@ -7,12 +7,11 @@ warning.
 
 from __future__ import annotations
 
-import attrs
-
+from tq.util.records import define
 from tq.worker.durable.branches import Branch, is_concurrent
 
 
-@attrs.define(eq=False)
+@define(eq=False)
 class TrackedCall:
     """One step call. ``result_hashes`` is shared with the equal calls that could take its place on replay."""
 

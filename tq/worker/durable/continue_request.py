@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import attrs
-
+from tq.util.records import define
 from tq.worker.attempts.outcomes import Continuation
 from tq.worker.durable.branches import PendingError
 
 
-@attrs.define
+@define
 class ContinueRequest:
     """The first call of ``continue_as_new`` in a run.
 

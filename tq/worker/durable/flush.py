@@ -5,6 +5,8 @@ The blocking variants use ``InterruptibleWait``, so the handler can still be sto
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from tq.model import handover_record, step_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
@@ -13,8 +15,10 @@ from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, creat
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
 from tq.worker.context import is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
-from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 
 def wait_until(step_log: StepLog, condition: Condition) -> None:

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-import attrs
-
+from tq.util.records import define
 from tq.worker.attempts.limit_requests import LimitSet, Uses, limit_set
 
 
@@ -25,7 +24,7 @@ class Turn(Protocol):
     def set(self, value: None) -> None: ...
 
 
-@attrs.define(eq=False)
+@define(eq=False)
 class Place:
     """One step's place in a line.
 

@@ -11,14 +11,16 @@ A pause must refer to a row of the history, so the first pause for a value appen
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from tq import limits
 from tq.model import step_record
 from tq.model.divergence import Cause, Divergence
 from tq.verdicts import Stopped
 from tq.worker.durable.advice import warn_unreadable_value
-from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 
 def pause_unless_skipped(step_log: StepLog, key: bytes, name: str, error: Exception) -> None:

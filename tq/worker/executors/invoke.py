@@ -24,6 +24,7 @@ from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.input_pages import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, outcome_of_error, outcome_of_result
 from tq.worker.context import CURRENT, Context, is_last_attempt
+from tq.worker.durable import retry_check  # noqa: F401 - loads the replay engine before a task runs or a child forks
 from tq.worker.durable.flush import afinish_run, aload_history, finish_run, load_history
 from tq.worker.durable.writer import NeedsUpgrade
 from tq.worker.handlers import Handler
