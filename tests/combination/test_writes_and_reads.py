@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import Sandbox, start_all, tq_within
-from tq import Client, GroupSpec, TaskSpec, WaitTimeout
+from tq import Client, GroupSpec, TaskSpec
 
 ROUNDS = 3
 
@@ -53,8 +53,8 @@ def create_key_value(client, id):
     client.update_key_values([("set", id, b"value", 3600)])
 
 
-def http(path, status=200):
-    return lambda node, id: node.web.request("GET", path.format(id)).status == status
+def http(path):
+    return lambda node, id: node.web.request("GET", path.format(id)).status == 200
 
 
 # Each writer creates an object with the given name, or returns the name. Each reader returns a true value.
@@ -70,7 +70,7 @@ READS = {
         "signal": lambda node, id: node.client.signal(id, "go", b""),
         "cli": lambda node, id: tq_within("status", id[:30], brokers=node.address).returncode == 0,
         "http": http("/tasks/{}"),
-        "http-wait": http("/tasks/{}?wait=0.01", status=WaitTimeout.status),
+        "http-wait": http("/tasks/{}?wait=0.01"),
         "http-steps": http("/tasks/{}/steps"),
         "http-values": http("/tasks/{}/values"),
     },
