@@ -149,6 +149,7 @@ MANIFESTS_BYTES_MAX: Final = 8 * MIB  # Per cluster.
 LIMIT_UNITS_MAX: Final = 999_999_999  # The cost of one start.
 LIMIT_PAUSE_MS_MAX: Final = DAY_MS
 LIMIT_SNOOZE_MS_MAX: Final = 60 * MINUTE_MS  # The delay of a task that keeps pausing a limit doubles up to this.
+SNOOZE_ERROR_CHARS_MAX: Final = 300
 NAMED_LIMITS_MAX: Final = 1_000  # Per cluster.
 GATED_LANES_MAX: Final = 4_096  # Combinations of queue, task type and named limits that have pending tasks.
 SESSION_CHARGES_MAX: Final = 4_000  # Steps of one session that hold or wait for named limits.

@@ -98,9 +98,9 @@ groups:
           summary: "Tasks in {{ $labels.queue }} have been waiting for {{ $value | humanizeDuration }}"
           description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
 
-      - alert: TqTasksBlocked # ignores paused queues
+      - alert: TqTasksBlocked # ignores paused queues and keys that have used up a quota
         expr: >
-          max by (job, queue) (tq_queue_oldest_blocked_seconds) > 3600
+          max by (job, queue) (tq_queue_oldest_stalled_seconds or tq_queue_oldest_blocked_seconds) > 3600
           unless on (job, queue) max by (job, queue) (tq_queue_paused) == 1
         for: 5m
         labels: {severity: warning}

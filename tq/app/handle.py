@@ -11,6 +11,7 @@ from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.import_paths import CopiedByReference
 from tq.app.interfaces import AppInterface
 from tq.app.streams import Stream
+from tq.client.causes import describe_with_root_cause
 from tq.client.models import Explanation, Submitted, TaskInfo
 from tq.client.name_hints import HANDLE_HINTS, AttributeHints
 from tq.client.sync_client import Client
@@ -402,8 +403,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         except TqError as failure:
             error.add_note(f"tq could not fetch the reason: {failure.message}")
             return
-        error.message += f" `tq explain` reports: {explanation.why}"
-        if last_error := explanation.facts.get("error"):
+        error.message += f" `tq explain` reports: {describe_with_root_cause(explanation)}"
+        if "summary" not in explanation.facts and (last_error := explanation.facts.get("error")):
             error_type, message, *_ = last_error
             error.message += f". Its last error was {error_type}: {message}"
         error.args = (error.message,)

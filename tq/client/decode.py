@@ -146,7 +146,7 @@ def explanation(why: str, row: WireFacts) -> Explanation:
     if "awaited_by" in facts:
         facts["awaited_by"] = [to_text(id) for id in facts["awaited_by"]]
     # These facts are lists whose items start with a task ID.
-    for name in ("depends_on", "waits_for", "failed_members", "dependents", "refused_undos", "failed_undos"):
+    for name in ("depends_on", "waits_for", "failed_members", "dependents", "refused_undos", "failed_undos", "hooks"):
         if name in facts:
             facts[name] = [[to_text(id), *rest] for id, *rest in facts[name]]
     # The tasks that occupy the limit for which this task is waiting.
@@ -172,8 +172,9 @@ def queue_info(row: QueueView) -> QueueInfo:
     values = _collect_unknown_fields(_convert_times(row), field_names(QueueInfo))
     values["settings"] = queue_settings(cast("QueueSettingsView", values.get("settings") or {}))
     values["ready_types"] = tuple(values.get("ready_types", ()))
-    if "oldest_blocked_id" in values:
-        values["oldest_blocked_id"] = to_text(values["oldest_blocked_id"])
+    for name in ("oldest_blocked_id", "oldest_stalled_id"):
+        if values.get(name) is not None:
+            values[name] = to_text(values[name])
     return QueueInfo(**values)
 
 

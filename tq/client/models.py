@@ -233,10 +233,13 @@ class Explanation:
     Attributes:
         why: A short, human-readable explanation.
         facts: The supporting data: the task's fields, its attempt history and details specific to its state.
+        causes: The other tasks and groups that account for the state, from the nearest to the root cause. For a
+            completed task, they start with a hook that has not completed.
     """
 
     why: str
     facts: dict[str, Any]
+    causes: list[Explanation] = attrs.Factory(list)
 
 
 @frozen
@@ -671,6 +674,8 @@ class QueueInfo:
             pause. It is 0 for brokers before 0.5.0.
         oldest_blocked_id: The ID of the blocked task that has waited longest, as far as the broker has found, or None.
         oldest_blocked_age: How many seconds that task has been pending.
+        oldest_stalled_id: Like ``oldest_blocked_id``, but it ignores tasks whose key has used up a quota.
+        oldest_stalled_age: How many seconds that task has been pending.
         ready_calls: An estimate of the calls that would run the ready tasks, or None unless batches reduce it.
         running_calls: The same for the running tasks.
     """
@@ -695,6 +700,8 @@ class QueueInfo:
     blocked: int = 0
     oldest_blocked_id: str | None = None
     oldest_blocked_age: float = 0.0
+    oldest_stalled_id: str | None = attrs.Factory(lambda self: self.oldest_blocked_id, takes_self=True)
+    oldest_stalled_age: float = attrs.Factory(lambda self: self.oldest_blocked_age, takes_self=True)
     ready_calls: int | None = None
     running_calls: int | None = None
 

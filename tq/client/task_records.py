@@ -442,7 +442,7 @@ class TaskInfo:
         running_steps: The steps that were running at the worker's latest heartbeat. Like ``progress``, they are known
             only to the leader.
         awaited_by: The IDs of up to 20 durable tasks that submitted or awaited this task, its group or this promise.
-            Tasks in queues that your API key may not see are omitted. Listings leave this field empty.
+            Tasks in queues that your API key may not see are omitted. Listings fill it only with ``preview``.
     """
 
     id: str

@@ -51,6 +51,8 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     repeated_steps: list[str]  # The steps that a plain task seems to have run again.
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     unread_signals: int
+    snooze_error: str  # The exception from which the latest run raised ``Snooze``.
+    hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks that has not completed.
 
     # A waiting or skipped task.
     waits_for: list[list[Any]]  # [id, condition, state] of each dependency, or [id, state] of each group member.

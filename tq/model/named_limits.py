@@ -11,7 +11,7 @@ import enum
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, NotRequired, TypedDict
 
 from tq import limits
 from tq.errors import InvalidRequest
@@ -19,6 +19,7 @@ from tq.model import rates
 from tq.model.names import check_name, check_text
 from tq.model.task_options import LimitUse as LimitUse
 
+SNOOZE_ERRORS_FEATURE: Final = "snooze_errors"
 TASK_CHARGE, PREPAID_CHARGE, FIRST_REQUEST = range(3)
 """The numbers of a lease's charges: the task's own, the step request for which it waited, and the worker's requests."""
 CHANGES: Final = ("set", "unset", "pause", "resume")
@@ -71,6 +72,7 @@ class Settlement(NamedTuple):
         used: ``[name, units]`` for each estimate that an actual cost replaces.
         is_unused: Whether to refund the whole charge.
         pause: ``[name, key, duration_ms]`` of a limit to pause. The limits that ``used`` lacks are then refunded.
+        error: The exception from which the call raised ``Snooze``. It needs ``SNOOZE_ERRORS_FEATURE``.
     """
 
     id: bytes
@@ -79,10 +81,12 @@ class Settlement(NamedTuple):
     used: Sequence[Any] = ()
     is_unused: bool = False
     pause: Sequence[Any] | None = None
+    error: str = ""
 
     def to_wire(self) -> list[Any]:
         pause = None if self.pause is None else list(self.pause)
-        return [self.id, self.fence, self.number, [list(pair) for pair in self.used], self.is_unused, pause]
+        row = [self.id, self.fence, self.number, [list(pair) for pair in self.used], self.is_unused, pause]
+        return [*row, self.error] if self.error else row
 
 
 class GrantedLimits(NamedTuple):
@@ -137,6 +141,7 @@ class LimitView(LimitState):
         kind: None if tasks use the limit, but it has neither a declaration nor an override.
         declared: The value in the workers' code.
         workers: The number of sessions that declare the limit.
+        rejections: As in ``NamedLimit``, like ``error``. They are empty once the pauses affect no task.
     """
 
     name: str
@@ -147,6 +152,8 @@ class LimitView(LimitState):
     units_charged: int
     units_refunded: int
     keys: list[LimitKeyView]
+    rejections: NotRequired[int]
+    error: NotRequired[str]
 
 
 def parse_value(kind: str, value: object) -> LimitValue:

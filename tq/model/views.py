@@ -186,6 +186,8 @@ class BlockedView(TypedDict, total=False):
     blocked: int
     oldest_blocked_id: bytes
     oldest_blocked_age_ms: int
+    oldest_stalled_id: bytes | None
+    oldest_stalled_age_ms: int
     ready_calls: int
     running_calls: int
 

@@ -21,7 +21,7 @@ from tq.util.time_format import format_rough_duration
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
-    "blocked", "limited", "replicas_disagree",
+    "blocked", "limited", "replicas_disagree", "rejected",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -35,6 +35,8 @@ fail.
 """
 RECENT_INTERVALS: Final = 3
 """The number of five-minute intervals that count as recent."""
+REJECTIONS_MIN: Final = 3
+"""A limit is an urgent problem if calls have paused it this often while none has finished."""
 RETRY_ACTION: Final = "find the cause, then retry or delete them"
 RUN_AGAIN_ACTION: Final = "find the cause, then run them again or delete them"
 
@@ -77,9 +79,9 @@ class Queue(Protocol):
     @property
     def blocked(self) -> int: ...
     @property
-    def oldest_blocked_id(self) -> str | None: ...
+    def oldest_stalled_id(self) -> str | None: ...
     @property
-    def oldest_blocked_age(self) -> float: ...
+    def oldest_stalled_age(self) -> float: ...
     @property
     def ready_types(self) -> Sequence[str]: ...
     @property
@@ -138,16 +140,29 @@ class History(Protocol):
         """The submitted, completed and failed tasks per second of each busy queue, over the last minute."""
 
 
+class Limit(Protocol):
+    """The attributes of ``LimitInfo`` that the checks use."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def waiting(self) -> int: ...
+    @property
+    def rejections(self) -> int: ...
+    @property
+    def error(self) -> str | None: ...
+
+
 def list_problems(
     status: ClusterStatus,
     queues: Iterable[Queue],
     workers: Sequence[Worker] | None,
     failures: Iterable[Failures] | None = None,
     history: History | None = None,
+    limits: Iterable[Limit] | None = None,
 ) -> list[Problem]:
     """Return all problems, most severe first. Pass None for data that is unavailable, for example without a leader."""
-    problems = [problem for problem in scan_problems(status, queues, workers, failures, history) if problem is not None]
-    return sorted(problems, key=_rank)
+    return sorted(filter(None, scan_problems(status, queues, workers, failures, history, limits)), key=_rank)
 
 
 def _rank(problem: Problem) -> tuple[int, int, float]:
@@ -169,6 +184,7 @@ def scan_problems(
     workers: Sequence[Worker] | None,
     failures: Iterable[Failures] | None,
     history: History | None = None,
+    limits: Iterable[Limit] | None = None,
 ) -> Iterator[Problem | None]:
     """Yield all problems of nodes, queues, failing tasks and workers, in no particular order.
 
@@ -198,6 +214,22 @@ def scan_problems(
         recent_rates = None if history is None else history.lately.get(group.queue)
         yield _check_failure_group(group, recent_rates)
     yield from _check_workers(workers or ())
+    yield from map(_check_limit, limits or ())
+
+
+def _check_limit(limit: Limit) -> Problem | None:
+    if limit.rejections < REJECTIONS_MIN:
+        return None
+    text = f"Calls have paused the limit {limit.name} {limit.rejections:,} times in a row, and none has succeeded"
+    return Problem(
+        "rejected",
+        "now",
+        f"{text}: {limit.error}" if limit.error else text,
+        limit.name,
+        action="fix the cause at the provider, then resume the limit",
+        command=quote_command("tq limits resume {}", limit.name),
+        count=max(1, limit.waiting),
+    )
 
 
 def _check_failure_group(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
@@ -322,12 +354,12 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
             f"{format_rough_duration(queue.oldest_ready_age)}"
         )
         report("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
-    if settings.paused is None and queue.oldest_blocked_id and queue.oldest_blocked_age > BACKLOG_AGE_MAX_S:
+    if settings.paused is None and queue.oldest_stalled_id and queue.oldest_stalled_age > BACKLOG_AGE_MAX_S:
         text = (
             f"Limits are blocking {pluralize(queue.blocked, 'task')} in queue {name}, the oldest for "
-            f"{format_rough_duration(queue.oldest_blocked_age)}"
+            f"{format_rough_duration(queue.oldest_stalled_age)}"
         )
-        action, command = "find the limit, because more workers will not help", f"tq explain {queue.oldest_blocked_id}"
+        action, command = "find the limit, because more workers will not help", f"tq explain {queue.oldest_stalled_id}"
         problems.append(Problem("limited", "today", text, name, None, action, command, count=queue.blocked))
     return problems
 

@@ -168,6 +168,9 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
     oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
     blocked = Gauge("tq_tasks_blocked", "Pending tasks that a limit or a pause keeps from starting", labels=["queue"])
     oldest_blocked = Gauge("tq_queue_oldest_blocked_seconds", "Longest wait of a blocked task", labels=["queue"])
+    stalled = Gauge(
+        "tq_queue_oldest_stalled_seconds", "Longest wait of a blocked task, except for a key's quota", labels=["queue"]
+    )
     paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
     bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
     for queue in queues:
@@ -180,11 +183,12 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
         oldest.add_metric([name], queue["oldest_ready_age_ms"] / 1000)
         blocked.add_metric([name], queue.get("blocked", 0))
         oldest_blocked.add_metric([name], queue.get("oldest_blocked_age_ms", 0) / 1000)
+        stalled.add_metric([name], queue.get("oldest_stalled_age_ms", 0) / 1000)
         settings = queue["settings"]
         paused.add_metric([name], int(settings["paused"] is not None))
         if settings["max_length"] is not None:
             bound.add_metric([name], settings["max_length"])
-    yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, paused, bound)
+    yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, stalled, paused, bound)
 
 
 def _limit_metrics(limits: Sequence[LimitView]) -> Iterable[Metric]:

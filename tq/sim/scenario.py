@@ -89,6 +89,7 @@ class Scenario:
         self.cluster = SimCluster(seed, size, expected=(StorageFailed,))
         self.faults = FaultInjector(self.cluster, self.random.fork())
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
+        self.workload.is_old_format = is_old_format
         self.purged_count = 0
         self.accounts: list[FinalAccount] = []
         self.queues = QueueChecker()

@@ -240,10 +240,12 @@ _is_limit_name: Final = string_between(1, limits.NAME_CHARS_MAX)
 _is_limit_key: Final = optional(string_between(1, limits.KEY_CHARS_MAX))
 _is_units: Final = integer_between(0, limits.LIMIT_UNITS_MAX)
 _is_limit_uses: Final = list_of(row_of(_is_limit_name, _is_limit_key, _is_units), _USES_MAX)
-_is_settlement: Final = row_of(
+_SETTLEMENT_FIELDS: Final = (
     is_id, is_number, integer_between(0, _CHARGE_NUMBER_MAX), list_of(row_of(_is_limit_name, _is_units), _USES_MAX),
     is_boolean, optional(row_of(_is_limit_name, _is_limit_key, is_duration)),
 )  # fmt: skip
+_is_plain_settlement: Final = row_of(*_SETTLEMENT_FIELDS)
+_is_settlement_with_error: Final = row_of(*_SETTLEMENT_FIELDS, string_between(1, limits.SNOOZE_ERROR_CHARS_MAX))
 is_limited: Final = row_of(_is_limit_uses, optional(lambda wait: is_wait(wait, needs_wake_condition=False)))
 """The check for the body of a LIMITED outcome."""
 
@@ -410,5 +412,7 @@ BatchRules = Annotated[
     "must be a list of [type, size, wait_ms, limits]",
 ]
 Settlements = Annotated[
-    list[list[Any]], list_of(_is_settlement, BATCH_MAX), "must be a list of [id, fence, number, used, is_unused, pause]"
+    list[list[Any]],
+    list_of(lambda item: _is_plain_settlement(item) or _is_settlement_with_error(item), BATCH_MAX),
+    "must be a list of [id, fence, number, used, is_unused, pause]",
 ]

@@ -94,3 +94,5 @@ CHILD_RETENTION_FORMAT: Final = 7
 """What a durable task submits is retained from the entry that accepts it."""
 CHILD_RETRIES_FORMAT: Final = 7
 """Retrying a durable task also retries the children that were cancelled with it."""
+SNOOZE_ERRORS_FORMAT: Final = 7
+"""Tasks and limits store the exception behind a snooze, and limits count their consecutive pauses."""

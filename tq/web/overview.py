@@ -9,6 +9,7 @@ import anyio
 import attrs
 
 from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
+from tq.client.operations.named_limits import LimitInfo
 from tq.errors import PermissionDenied, TqError, Unauthenticated
 from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import list_problems
@@ -22,18 +23,19 @@ LEADER_TIMEOUT_S: Final = 1.5
 
 @attrs.frozen
 class Overview:
-    """The state of the cluster. ``workers``, ``history`` and ``failures`` are None if they are unavailable."""
+    """The state of the cluster. Data that is unavailable is None."""
 
     status: ClusterStatus
     queues: Sequence[QueueInfo]
     workers: Sequence[WorkerInfo] | None
     history: History | None
     failures: Sequence[FailureGroup] | None = None
+    limits: Sequence[LimitInfo] | None = None
     problems: list[Problem] = attrs.field(init=False)
 
     @problems.default
     def _find_problems(self) -> list[Problem]:
-        return list_problems(self.status, self.queues, self.workers, self.failures, self.history)
+        return list_problems(self.status, self.queues, self.workers, self.failures, self.history, self.limits)
 
 
 async def fetch_overview(context: RequestContext) -> Overview:
@@ -47,6 +49,7 @@ async def fetch_overview(context: RequestContext) -> Overview:
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.failures(timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.limits(timeout=LEADER_TIMEOUT_S)),
         )
         return Overview(*results)
 

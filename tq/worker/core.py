@@ -41,6 +41,7 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import failure_facts
+from tq.model.named_limits import SNOOZE_ERRORS_FEATURE
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
 from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
@@ -185,6 +186,7 @@ class WorkerCore:
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.side_channel.supports_values = VALUES_FEATURE in hello.features
+        self.side_channel.limits.supports_errors = SNOOZE_ERRORS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._feature_check.on_connected(hello, now_ms)
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features

@@ -171,6 +171,8 @@ tests:
       - {series: 'tq_tasks_blocked{job="tq", instance="a", queue="mail"}', values: "19x70"}
       - {series: 'tq_queue_oldest_blocked_seconds{job="tq", instance="a", queue="held"}', values: "0+60x70"}
       - {series: 'tq_queue_paused{job="tq", instance="a", queue="held"}', values: "1x70"}
+      - {series: 'tq_queue_oldest_blocked_seconds{job="tq", instance="a", queue="at-quota"}', values: "0+60x70"}
+      - {series: 'tq_queue_oldest_stalled_seconds{job="tq", instance="a", queue="at-quota"}', values: "0x70"}
     promql_expr_test:
       - {eval_time: 64m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
       - eval_time: 67m

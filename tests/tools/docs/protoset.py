@@ -125,7 +125,7 @@ def expected_from_hint(
         included = {name: field_hint for name, field_hint in hints.items() if name not in LEFT_OUT | left_out}
         yield message, dict.fromkeys(added) | included
     for field in message.fields:
-        if is_record(field) and field.name in hints:
+        if is_record(field) and field.name in hints and field.message_type is not message:
             yield from expected_from_hint(field.message_type, hints[field.name])
 
 

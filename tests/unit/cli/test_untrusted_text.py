@@ -36,7 +36,7 @@ def client_with(text: str) -> FakeClient:
         get=info,
         steps=StepPage([StepInfo("1", "step", text, NOW - 9.0, NOW - 8.0, "failed", error=error)], None),
         events=FakeEvents(events),
-        explain=SimpleNamespace(why=f"pending: {text}", facts=facts),
+        explain=SimpleNamespace(why=f"pending: {text}", facts=facts, causes=[]),
     )
 
 

@@ -32,11 +32,11 @@ def test_normal_activity_is_not_a_problem() -> None:
         ({}, None, None),  # The workers are unknown.
         ({"oldest_ready_age": 301.0}, (WORKER,), "behind"),
         (
-            {"oldest_ready_age": 301.0, "blocked": 7, "oldest_blocked_id": "id", "oldest_blocked_age": 301.0},
+            {"oldest_ready_age": 301.0, "blocked": 7, "oldest_stalled_id": "id", "oldest_stalled_age": 301.0},
             (WORKER,),
             "limited",
         ),
-        ({"blocked": 7, "oldest_blocked_id": "id", "oldest_blocked_age": 299.0}, (WORKER,), None),
+        ({"blocked": 7, "oldest_stalled_id": "id", "oldest_stalled_age": 299.0}, (WORKER,), None),
         ({"settings": QueueSettings(max_length=7)}, (WORKER,), "queue_full"),
         ({"settings": QueueSettings(max_length=8), "waiting": 9, "asleep": 9}, (WORKER,), None),
         ({"settings": QueueSettings(paused=QueuePause("ann", 5.0, "holidays"))}, (), "paused"),

@@ -24,7 +24,7 @@ from tq.app.effects import Effect, Effects
 from tq.app.limit import Limit, to_declarations
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.verdicts import Stopped
-from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of
+from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of, describe_snooze_cause
 from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import Acquired, LimitResponse, Settled
 from tq.worker.context import Context
@@ -104,15 +104,16 @@ class StepLimits:
         """Run one try and settle its charge. Return the function's value, or ``Paused`` if it has paused a limit."""
         charge, self._charge = self._charge, None
         assert charge is not None
-        token, requested_pause = STEP_CHARGE.set(charge), None
+        token, requested_pause, cause = STEP_CHARGE.set(charge), None, ""
         try:
             return (yield one_try)
         except Exception as error:
             if (requested_pause := self._charges.find_pause(error)) is None:
                 raise
+            cause = describe_snooze_cause(error)
         finally:
             STEP_CHARGE.reset(token)
-            settlement = self._charges.settle(charge, requested_pause)
+            settlement = self._charges.settle(charge, requested_pause, cause)
         response = yield self._wait_for(settlement)
         if isinstance(response, TqError):
             raise _translate_rejection(response)

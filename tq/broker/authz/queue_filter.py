@@ -102,7 +102,7 @@ def check_task(txn: ReadTxn, requester: Requester, id: bytes) -> None:
 
 
 def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
-    """Remove the IDs of hidden groups and dependencies from a task view, in place, and return the view."""
+    """Remove the IDs of hidden groups, dependencies and parents from a task view, in place, and return the view."""
     if requester.principal.queues.is_unrestricted:
         return task
     if task["group"] is not None and not is_task_visible(txn, requester, task["group"]):
@@ -110,6 +110,10 @@ def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
     if "depends_on" in task:
         # Each edge starts with the ID of the task that this one depends on.
         task["depends_on"] = [edge for edge in task["depends_on"] if is_task_visible(txn, requester, edge[0])]
+    if "awaited_by" in task:
+        task["awaited_by"] = [id for id in task["awaited_by"] if is_task_visible(txn, requester, id)]
+        if not task["awaited_by"]:  # An empty list would reveal that there is a hidden parent.
+            del task["awaited_by"]
     return task
 
 

@@ -20,7 +20,7 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import InvalidRequest
 from tq.model import cbor
-from tq.model.named_limits import CHANGES, AcquireOutcome, Settlement
+from tq.model.named_limits import CHANGES, AcquireOutcome, LimitView, Settlement
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.limits.limit_changes import not_found
@@ -95,7 +95,9 @@ class LimitHandlers:
             else:
                 requester.send_error(message.rid, not_found(name))
                 return
-            requester.send(m.LimitsReply(message.rid, replica.applied_index, views))
+            requester.send(
+                m.LimitsReply(message.rid, replica.applied_index, [_redact(requester, view) for view in views])
+            )
 
         replica.when_applied(requester, message.rid, message.min_index, send)
 
@@ -108,8 +110,15 @@ class LimitHandlers:
 
         def reply(_result: Any, index: int) -> m.Message:
             view = limit_views.read_limit(replica.txn, name, replica.log_time.now_ms(), key)
-            return m.ChangeLimitReply(message.rid, index, view)
+            return m.ChangeLimitReply(message.rid, index, view and _redact(requester, view))
 
         command = commands.LimitChange(name, message.change, key, message.kind, message.value, message.duration_ms)
         done = make_responder(requester, message.rid, reply)
         self._auditor.propose(requester, command, operations=1, size=CHANGE_BYTES, done=done)
+
+
+def _redact(requester: Requester, view: LimitView) -> LimitView:
+    """Hide a limit's error from a restricted API key, because the call may belong to any queue."""
+    if not requester.principal.queues.is_unrestricted:
+        view.pop("error", None)
+    return view

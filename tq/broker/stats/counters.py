@@ -108,7 +108,7 @@ class Statistics:
         yield from self.run_times.measure_samples(lambda: self._applier.txn)
         summary = yield from self.queue_summary.get()
         unpaused = [row for row in summary.rows if row["settings"]["paused"] is None]
-        ages_ms = (max(row["oldest_ready_age_ms"], row.get("oldest_blocked_age_ms", 0)) for row in unpaused)
+        ages_ms = (max(row["oldest_ready_age_ms"], row.get("oldest_stalled_age_ms", 0)) for row in unpaused)
         self.timeseries.oldest_ms = max(ages_ms, default=0)
         # Record the current values in the time series now. Without new log entries nothing else would, and the whole
         # idle period would later be filled with the values from its end.

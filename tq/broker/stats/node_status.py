@@ -22,6 +22,7 @@ from tq.errors import Unsupported
 from tq.model import failure_facts, manifest
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
+from tq.model.named_limits import SNOOZE_ERRORS_FEATURE
 from tq.model.status import (
     ApplierStats,
     CatchUpProgress,
@@ -46,6 +47,7 @@ from tq.statemachine.log_formats import (
     HOOKS_FORMAT,
     LIMITS_FORMAT,
     MANIFESTS_FORMAT,
+    SNOOZE_ERRORS_FORMAT,
     VALUES_FORMAT,
 )
 from tq.version import VERSION
@@ -133,10 +135,11 @@ class StatusReporter:
             manifest.FEATURE: MANIFESTS_FORMAT,
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
-        # Workers use this feature unasked, so it must not be what raises the format and rules out a downgrade.
-        if self._remote_nodes.format_gate.is_in_use(FAILURE_FACTS_FORMAT):
-            features.append(failure_facts.FEATURE)
-        return features
+        # Workers use these features unasked, so they must not be what raises the format and rules out a downgrade.
+        unasked = {failure_facts.FEATURE: FAILURE_FACTS_FORMAT, SNOOZE_ERRORS_FEATURE: SNOOZE_ERRORS_FORMAT}
+        return features + [
+            name for name, format_ in unasked.items() if self._remote_nodes.format_gate.is_in_use(format_)
+        ]
 
     def node_stats(self) -> NodeStats:
         """Return the statistics for STATS and ``/metrics``, except for those of individual queues.

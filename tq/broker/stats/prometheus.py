@@ -12,6 +12,7 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.broker.stats.queue_summary import QueueSummary
+from tq.model.named_limits import LimitView
 from tq.model.status import ClusterStatus
 from tq.model.views import QueueView
 from tq.observability.diagnostics import CODES, scan_problems
@@ -33,14 +34,14 @@ def render_metrics(
     """
     summary = yield from statistics.queue_summary.get()
     cluster = status.cached_cluster_status()
-    problems = yield from _count_problems(cluster, leadership, summary, visible)
+    limits = [limit for limit in statistics.list_limits() if limit["name"] in visible]
+    problems = yield from _count_problems(cluster, leadership, summary, visible, limits)
     if problems.get("removed"):  # A removed node's queue and task counts never change again.
         only_removal = dict.fromkeys(CODES, 0) | {"removed": 1}
         return (yield from render(encoder, None, [], [], only_removal, None))  # Report only that problem.
     failures_tolerated = None if cluster is None else cluster["may_lose"]
     # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
-    limits = [limit for limit in statistics.list_limits() if limit["name"] in visible]
     if visible.is_unrestricted:
         return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated, limits))
     visible_events = ([[queue, *rest] for queue, *rest in page if str(queue) in visible] for page in events)
@@ -49,7 +50,11 @@ def render_metrics(
 
 
 def _count_problems(
-    cluster: ClusterStatus | None, leadership: Leadership, summary: QueueSummary, visible: QueueScope
+    cluster: ClusterStatus | None,
+    leadership: Leadership,
+    summary: QueueSummary,
+    visible: QueueScope,
+    limits: list[LimitView],
 ) -> Generator[None, None, Mapping[str, int]]:
     """Run the cluster diagnostics, and return the number of current problems for each problem code.
 
@@ -68,10 +73,9 @@ def _count_problems(
     )
     counts = dict.fromkeys(CODES, 0)
     checked = 0
-    # The last argument, None, means that the tasks' errors are not available here.
-    for problem in scan_problems(
-        cluster, (_queue_from_row(row) for row in summary.rows if row["name"] in visible), workers, None
-    ):
+    queues = (_queue_from_row(row) for row in summary.rows if row["name"] in visible)
+    limit_rows = [_Limit(view["name"], view["waiting"], view.get("rejections", 0)) for view in limits]
+    for problem in scan_problems(cluster, queues, workers, failures=None, limits=limit_rows):
         if problem is not None:
             counts[problem.code] += 1
         # None means that the scan has checked something without finding a problem.
@@ -89,6 +93,14 @@ class _Worker:
     types: Sequence[str]
     stats: Mapping[str, Any]
     more: Mapping[str, Any] = attrs.field(factory=dict)
+
+
+@attrs.frozen
+class _Limit:
+    name: str
+    waiting: int
+    rejections: int
+    error: str | None = None
 
 
 @attrs.frozen
@@ -118,8 +130,8 @@ class _Queue:
     settings: _Settings
     diverged: int
     blocked: int
-    oldest_blocked_id: str | None
-    oldest_blocked_age: float
+    oldest_stalled_id: str | None
+    oldest_stalled_age: float
 
 
 def _queue_from_row(row: QueueView) -> _Queue:
@@ -138,6 +150,6 @@ def _queue_from_row(row: QueueView) -> _Queue:
         settings=_Settings(pause, settings["max_length"]),
         diverged=row["diverged"],  # Durable tasks that are paused because their code has changed.
         blocked=row.get("blocked", 0),
-        oldest_blocked_id=row["oldest_blocked_id"].hex() if "oldest_blocked_id" in row else None,
-        oldest_blocked_age=row.get("oldest_blocked_age_ms", 0) / 1000,
+        oldest_stalled_id=stalled_id.hex() if (stalled_id := row.get("oldest_stalled_id")) else None,
+        oldest_stalled_age=row.get("oldest_stalled_age_ms", 0) / 1000,
     )

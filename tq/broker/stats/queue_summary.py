@@ -238,9 +238,12 @@ class BlockedTasks:
         search = self._searches.get(queue) or self._searches.setdefault(queue, _Search(OldestBlocked(queue), 0))
         due_keys = min((now_ms - search.searched_ms) * SEARCH_KEYS_PER_S // 1000, SEARCH_KEYS_MAX)
         search.searched_ms = now_ms
-        oldest = search.oldest.search(txn, blocked.lines, max(SEARCH_KEYS_MIN, due_keys // len(self._searches)))
+        keys_max = max(SEARCH_KEYS_MIN, due_keys // len(self._searches))
+        oldest, stalled = search.oldest.search(txn, gates, blocked.lines, keys_max)
         if oldest is not None:
             view["oldest_blocked_id"], view["oldest_blocked_age_ms"] = oldest.id, max(0, now_ms - oldest.since_ms)
+            view["oldest_stalled_id"] = None if stalled is None else stalled.id
+            view["oldest_stalled_age_ms"] = 0 if stalled is None else max(0, now_ms - stalled.since_ms)
         return view
 
     def forget(self, queue: int) -> None:

@@ -295,9 +295,8 @@ def fetch_problems(client: Client, status: ClusterStatus) -> list[Problem]:
     if not status["cluster"].get("leader"):
         return list_problems(status, (), None)
     queues = try_fetch(client.queues) or ()
-    return list_problems(
-        status, queues, try_fetch(client.workers), try_fetch(client.failures), try_fetch(client.history)
-    )
+    workers, failures = try_fetch(client.workers), try_fetch(client.failures)
+    return list_problems(status, queues, workers, failures, try_fetch(client.history), try_fetch(client.limits))
 
 
 def format_headline(status: ClusterStatus) -> str:

@@ -12,10 +12,8 @@ from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect,
 from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
-from tq.cli.output.causes import find_causes
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.divergence import Cause
-from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.views import AttemptError
 from tq.observability.task_advice import suggest_fixes
@@ -37,16 +35,16 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
 
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
+    from tq.client.causes import describe_cause, find_subject  # Deferred, so that the CLI starts quickly.
+
     env = get_env(context)
     with connect(context, common) as client:
         explanation = client.explain(filters.resolve_id(client, id))
         facts: ExplainFacts = render.to_json(explanation.facts)
-        causes = find_causes(client, facts)
-        # A waiting task needs no action itself, so the advice is for the item that blocks it.
-        subject = causes[-1][1] if causes and facts["state"] not in FINAL_STATE_NAMES else facts
+        causes, subject = explanation.causes, render.to_json(find_subject(explanation).facts)
         next_steps = suggest_next_steps(subject, _fetch_workers(client, subject))
     if common.output is not Format.TABLE:
-        links = [{"id": other["id"], "type": other["type"], "why": why} for why, other in causes]
+        links = [{"id": cause.facts["id"], "type": cause.facts["type"], "why": cause.why} for cause in causes]
         document = {"why": explanation.why, "next": next_steps, "facts": facts, "causes": links}
         render.print_document(document, common.output)
         return
@@ -64,8 +62,8 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
         render.print_styled(env)
     if awaited_by := facts.get("awaited_by"):
         render.print_wrapped(env, f"awaited by: {', '.join(awaited_by)}", 12)
-    for why, other in causes:
-        text = f"{other['type']} {other['id']} is {hyphenate_ids(why)}".replace("\n", " ")
+    for cause in causes:
+        text = hyphenate_ids(describe_cause(cause)).replace("\n", " ")
         render.print_wrapped(env, f"cause: {escape_line(text)}", 7)
     for text in next_steps:
         render.print_wrapped(env, f"next: {escape_line(text)}", 6)

@@ -135,6 +135,8 @@ def _print_limit(context: typer.Context, common: CommonOptions, name: str, limit
         echo_line(f"limit {name} no longer exists")
     else:
         render.print_rows(get_env(context), Format.TABLE, [row], LIMIT_COLUMNS, LIMIT_COLUMNS)
+        if row["error"]:
+            echo_line(f"a call paused this limit after {row['error']}")
         if row["keys"]:
             echo_line("")
             render.print_rows(get_env(context), Format.TABLE, row["keys"], KEY_COLUMNS, KEY_COLUMNS)

@@ -54,6 +54,8 @@ class LimitInfo:
         opens_at: When a closed limit opens, as a Unix timestamp. It is None if the limit waits for a slot.
         is_open: Whether a task without a key can start.
         keys: The most blocked keys, or the requested key. It is empty in the list of all limits.
+        rejections: How often calls have paused the whole limit since a call last finished outside a pause.
+        error: The exception behind the latest of those pauses. A queue-restricted API key gets None.
     """
 
     name: str
@@ -71,6 +73,8 @@ class LimitInfo:
     opens_at: float | None
     is_open: bool
     keys: tuple[LimitKeyInfo, ...]
+    rejections: int = 0
+    error: str | None = None
 
 
 class LimitOperations(BaseOperations):
@@ -219,6 +223,8 @@ def _decode(view: LimitView) -> LimitInfo:
         kind=view["kind"],
         declared=view["declared"],
         workers=view["workers"],
+        rejections=view.get("rejections", 0),
+        error=view.get("error") or None,
         oldest_wait=to_seconds(view["oldest_wait_ms"]),
         keys=tuple([LimitKeyInfo(key=key["key"], **_decode_state(key, view["kind"])) for key in view["keys"]]),
         **_decode_state(view, view["kind"]),

@@ -8,12 +8,13 @@ for the built-in ``list``, which the ``list`` method shadows inside the class.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Unpack
 
 import attrs
 
 from tq import limits
-from tq.client import celery_tasks, decode
+from tq.client import causes, celery_tasks, decode
 from tq.client.blocking_warning import WAIT_ALTERNATIVES, report_blocking_wait
 from tq.client.calls import Subscription
 from tq.client.effects import Operation, SendRequest, Subscribe, bind_request, expect_reply
@@ -55,6 +56,7 @@ from tq.errors import (
 from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_PAYLOAD, PART_RESULT
 from tq.model.task_spec import JSON
 from tq.protocol import messages as m
+from tq.util.suggest import describe_similar_work
 
 PARTS_ALL = PART_PAYLOAD | PART_RESULT | PART_HISTORY
 PARTS_OUTCOME = PART_RESULT | PART_HISTORY
@@ -258,8 +260,13 @@ class Operations(
             explanation = yield from self.explain(task.id, timeout=EXPLAIN_TIMEOUT_MS / 1000)
         except TqError:  # The wait continues, and reports any error that also affects it.
             return
-        if explanation.facts.get("has_worker") is False:
-            notices.on_no_worker(task.type, explanation.why)
+        subject = causes.find_subject(explanation).facts
+        if subject.get("has_worker") is False:
+            clauses = [causes.describe_with_root_cause(explanation)]
+            with suppress(TqError):  # An API key may lack the permission to list workers.
+                workers = yield from self.workers(timeout=EXPLAIN_TIMEOUT_MS / 1000)
+                clauses.append(describe_similar_work(workers, subject["type"]))
+            notices.on_no_worker(task.type, "; ".join(filter(None, clauses)))
 
     def cancel(
         self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None
@@ -435,14 +442,21 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            A human-readable explanation and the facts that support it.
+            A human-readable explanation, the facts that support it, and the other tasks that cause the state.
 
         Raises:
             NotFound: The task does not exist.
         """
-        raw = to_bytes("id", id)
-        reply = yield from self.request(lambda rid: m.ExplainTask(rid, raw, self.read_index()), m.ExplainReply, timeout)
-        return decode.explanation(reply.why, reply.facts)
+        end_ms = self.deadline_ms(timeout)
+
+        def explain_one(id: TaskId) -> Operation[Explanation]:
+            raw = to_bytes("id", id)
+            response = yield SendRequest(lambda rid: m.ExplainTask(rid, raw, self.read_index()), end_ms)
+            reply = expect_reply(response, m.ExplainReply)
+            return decode.explanation(reply.why, reply.facts)
+
+        explanation = yield from explain_one(id)
+        return attrs.evolve(explanation, causes=(yield from causes.find_causes(explain_one, explanation)))
 
     # ---- Listing tasks -------------------------------------------------------------------------------
 

@@ -75,7 +75,15 @@ def find_limit_wait(txn: ReadTxn, task: Task, now_ms: int) -> kinds.LimitWait | 
         return None
     name, key, _cost = found.use
     return kinds.LimitWait(
-        name, key, found.step or None, found.value, found.running, found.start_ms, found.is_paused, found.is_outranked
+        name,
+        key,
+        found.step or None,
+        found.value,
+        found.running,
+        found.start_ms,
+        found.is_paused,
+        found.is_outranked,
+        found.error,
     )
 
 

@@ -101,6 +101,7 @@ class LimitWait:
         value: None if the limit has no value, and is only paused.
         opens_ms: None while the limit waits for a slot.
         is_outranked: Whether other tasks come first when the limit opens.
+        error: The exception of the call that last paused the limit, or empty.
     """
 
     name: str
@@ -111,6 +112,7 @@ class LimitWait:
     opens_ms: int | None
     is_paused: bool
     is_outranked: bool
+    error: str = ""
 
 
 # ---- Batches ----

@@ -8,11 +8,14 @@ bound, which finds a starving key within one pass over the keys.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final, NamedTuple
 
 from tq.model.enums import State
+from tq.model.named_limits import LimitKind
 from tq.statemachine.limits import key_limits
 from tq.statemachine.limits.definitions import NAMED_MARK
+from tq.statemachine.limits.gates import Gates
 from tq.statemachine.tasks import task as t
 from tq.store import keys
 from tq.store.tables import Table
@@ -28,16 +31,23 @@ class Waiting(NamedTuple):
     id: bytes
 
 
+class Oldest(NamedTuple):
+    """The result of a search. A blocked task is *stalled* unless its key has used up a quota, which is normal."""
+
+    blocked: Waiting | None
+    stalled: Waiting | None
+
+
 class OldestBlocked:
     """The search in one queue."""
 
     def __init__(self, queue: int) -> None:
         self._queue_prefix = keys.U32.pack(queue)
         self._cursors: dict[bytes, bytes] = {}  # Where to continue, for each prefix whose pass is incomplete.
-        self._best_id: bytes | None = None
+        self._best_ids: list[bytes] = []
 
-    def search(self, txn: ReadTxn, lines: list[bytes], keys_max: int) -> Waiting | None:
-        """Examine up to ``keys_max`` more keys of each kind, and return the oldest blocked task that is known.
+    def search(self, txn: ReadTxn, gates: Gates, lines: list[bytes], keys_max: int) -> Oldest:
+        """Examine up to ``keys_max`` more keys of each kind, and return the oldest blocked tasks that are known.
 
         ``lines`` is ``Blocked.lines``. Their first tasks are candidates too, so that the result does not vanish
         whenever a limit opens for a moment.
@@ -47,14 +57,13 @@ class OldestBlocked:
             *self._next_heads(txn, _HEADS_AT_NAMED_LIMITS, keys_max),
             *self._next_in_order(txn, keys_max),
         ]
-        if self._best_id is not None:
-            ids.append(self._best_id)
-        headers = txn.get_many(Table.TASKS, ids)
-        best = min([Waiting(t.due_ms_of(raw), id) for id, raw in headers.items() if _is_blocked(raw)], default=None)
-        self._best_id = None if best is None else best.id
+        headers = txn.get_many(Table.TASKS, ids + self._best_ids)
+        blocked = sorted([Waiting(t.due_ms_of(raw), id) for id, raw in headers.items() if _is_blocked(raw)])
+        stalled = list(islice((task for task in blocked if not _is_at_quota(gates, task.id, headers[task.id])), 1))
+        self._best_ids = [task.id for task in blocked[:1] + stalled]
         first_tasks = txn.get_many(Table.TASKS, [id for line in lines for id in _first_tasks(txn, line, keys_max)])
         candidates = [Waiting(t.due_ms_of(raw), id) for id, raw in first_tasks.items()]
-        return min(candidates if best is None else [best, *candidates], default=None)
+        return Oldest(min(blocked[:1] + candidates, default=None), min(stalled + candidates, default=None))
 
     def _next_heads(self, txn: ReadTxn, prefix: bytes, keys_max: int) -> list[bytes]:
         """Return this queue's blocked heads among the next rows. Named limits also list the heads of other queues."""
@@ -86,6 +95,16 @@ class OldestBlocked:
 
 def _is_blocked(header: bytes) -> bool:
     return t.state_of(header) is State.PENDING and t.state_value_of(header) != key_limits.READY
+
+
+def _is_at_quota(gates: Gates, id: bytes, header: bytes) -> bool:
+    limit_ids = t.unpack(id, header).limits
+    return limit_ids is not None and any(
+        limit.value is not None
+        and limit.value.kind is LimitKind.QUOTA
+        and limit.used(gates.now_ms) >= limit.value.units
+        for limit in map(gates.limit, limit_ids.named)
+    )
 
 
 def _first_tasks(txn: ReadTxn, prefix: bytes, max_count: int) -> list[bytes]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import attrs
 
+from tq.model.named_limits import Settlement
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
-from tq.statemachine.log_formats import LIMITS_FORMAT
+from tq.statemachine.log_formats import LIMITS_FORMAT, SNOOZE_ERRORS_FORMAT
 
 
 @attrs.frozen
@@ -77,3 +78,7 @@ class LimitsSettle(Command):
     OP = Op.LIMITS_SETTLE
     SINCE = LIMITS_FORMAT
     items: f.Settlements
+
+    @property
+    def format(self) -> int:
+        return SNOOZE_ERRORS_FORMAT if any(Settlement(*item).error for item in self.items) else self.SINCE

@@ -29,6 +29,7 @@ from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
+from tq.store.txn import ReadTxn
 
 _UUID_VERSION: Final = 0x70
 _UUID_VARIANT: Final = 0x80
@@ -65,6 +66,12 @@ def awaits_hook(ctx: ApplyContext, id: bytes) -> bool:
         ctx.txn.get(Table.KEYS, keys.pending_hook(consumer)) or ctx.txn.get(Table.KEYS, keys.watched_by(consumer)) == id
         for consumer in inputs.list_consumers(ctx.txn, id, inputs.SCANNED_MAX)
     )
+
+
+def list_submitted(txn: ReadTxn, id: bytes) -> list[bytes]:
+    """Return the IDs of the hook tasks that still retain this task."""
+    consumers = inputs.list_consumers(txn, id, inputs.SCANNED_MAX)
+    return [consumer for consumer in consumers if txn.get(Table.KEYS, keys.watched_by(consumer)) == id]
 
 
 def _new_id(ctx: ApplyContext, watched_id: bytes) -> bytes:

@@ -78,6 +78,9 @@ def end(ctx: ApplyContext, id: bytes, number: int, charge: Charge, used: Mapping
             difference = (0 if used is None else limit.billable(used[name])) - units
             if limit.correct(now_ms, difference, charge.charged_ms):
                 whole.add_to_totals(difference)
+        for state in (limit, whole):
+            if state.rejections and used is not None and state.paused_until_ms <= now_ms:
+                state.rejections, state.error = 0, ""
         limit.release(now_ms, now_ms - charge.charged_ms)
         whole.keyed_running -= key is not None
         if limit.opens_at_ms != opened_at_ms:

@@ -52,6 +52,8 @@ class NamedLimit:
         freed_ms: When the last slot became free, after it had been held for ``held_ms``.
         last_turn: The group of the latest start (see ``gated_lanes.py``).
         keyed_running: The sum of ``running`` over all keys.
+        rejections: How many pauses calls have started since a call last finished outside a pause.
+        error: The exception behind the latest of those pauses, or empty.
         is_announced: Whether the leader already knows that all lanes may start. It is not stored.
         is_retired: Whether ``value`` only describes the remaining usage, and is not enforced. It is not stored.
     """
@@ -80,9 +82,12 @@ class NamedLimit:
     keyed_running: int = 0
     units_charged: int = 0
     units_refunded: int = 0
+    rejections: int = 0
+    error: str = ""
 
     def pack(self) -> bytes:
-        return cbor.dumps(_stored_fields(self))
+        fields = _stored_fields(self)
+        return cbor.dumps((*fields, self.rejections, self.error) if self.rejections else fields)
 
     def use_definition(self, definition: Definition | None) -> None:
         """Set ``value``. A deleted limit has no debt, and an override that it left for another kind is ignored."""
@@ -236,7 +241,7 @@ class NamedLimit:
 
 
 _FIELD_NAMES: Final = [field.name for field in attrs.fields(NamedLimit)]
-_stored_fields: Final = operator.attrgetter(*_FIELD_NAMES[_FIELD_NAMES.index("key") :])
+_stored_fields: Final = operator.attrgetter(*_FIELD_NAMES[_FIELD_NAMES.index("key") : _FIELD_NAMES.index("rejections")])
 
 
 def read_named_limit(txn: ReadTxn, id: bytes, definitions: dict[bytes, Definition]) -> NamedLimit:

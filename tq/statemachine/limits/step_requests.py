@@ -22,7 +22,7 @@ from tq.statemachine.limits import charges, fair_lines, key_limits, rejected_cal
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
-from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT
+from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT, SNOOZE_ERRORS_FORMAT
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, save, to_pending
 from tq.store import keys
@@ -150,7 +150,11 @@ def _settle(ctx: ApplyContext, item: Settlement) -> int:
     task = _load_running(ctx, item.id, item.fence) if carrier_id is None else load(ctx, carrier_id)
     if task is None:
         return 0
-    delay_ms = 0 if item.pause is None else _pause(ctx, task, item.number, *item.pause)
+    delay_ms = 0 if item.pause is None else _pause(ctx, task, item, *item.pause)
+    # A batch's error may belong to any of its items, so only the limit keeps it.
+    if item.error and not (named := task_limits.attach(task)).batch_size:
+        named.snooze_fence, named.snooze_error = task.fence, item.error
+        save(ctx, task)
     charge = read_charge(ctx.txn, task.id, item.number)
     if charge is None:
         return delay_ms
@@ -160,13 +164,14 @@ def _settle(ctx: ApplyContext, item: Settlement) -> int:
         save(ctx, task)
     refunds = {use.name: 0 for use in charge.uses} if is_refunded else {}
     charges.end(ctx, task.id, item.number, charge, None if item.is_unused else refunds | dict(item.used))
-    if task.named is not None and task.named.pauses and not is_refunded and charge.charged_ms is not None:
-        task.named.pauses = 0
+    has_progressed = not is_refunded and not item.error and charge.charged_ms is not None
+    if has_progressed and task.named is not None and (task.named.pauses or task.named.snooze_error):
+        task.named.pauses, task.named.snooze_error = 0, ""
         save(ctx, task)
     return delay_ms
 
 
-def _pause(ctx: ApplyContext, task: Task, number: int, name: str, key: str | None, duration_ms: int) -> int:
+def _pause(ctx: ApplyContext, task: Task, item: Settlement, name: str, key: str | None, duration_ms: int) -> int:
     """Close a limit on behalf of a task, and return the task's own delay.
 
     The delay doubles with each pause that the task starts. Otherwise a call that is always rejected would pause the
@@ -175,10 +180,12 @@ def _pause(ctx: ApplyContext, task: Task, number: int, name: str, key: str | Non
     limit, named = charges.load(ctx, name, key), task_limits.attach(task)
     if limit.paused_until_ms <= ctx.time_ms:
         named.pauses = min(named.pauses + 1, _DOUBLINGS_MAX)
+        if ctx.state_format >= SNOOZE_ERRORS_FORMAT:
+            limit.rejections, limit.error = limit.rejections + 1, item.error
     limit.paused_until_ms = max(limit.paused_until_ms, ctx.time_ms + min(duration_ms, limits.LIMIT_PAUSE_MS_MAX))
     key_limits.reevaluate_heads(ctx, limit)
     delay_ms = max(duration_ms, min(duration_ms << max(0, named.pauses - 1), limits.LIMIT_SNOOZE_MS_MAX))
-    if number == TASK_CHARGE:
+    if item.number == TASK_CHARGE:
         named.snooze_ms = delay_ms
     rejected_calls.add(ctx, task, limit.id, delay_ms)
     save(ctx, task)

@@ -173,7 +173,7 @@ def on_interrupted(ctx: ApplyContext, task: Task) -> None:
 def on_task_end(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
     """Reset a finished task's named limits, so that a manual retry is charged like a new task."""
     named.charged, named.is_resumed, named.pauses, named.snooze_ms = (), False, 0, None
-    named.batch_max, named.paid = 0, []
+    named.batch_max, named.paid, named.snooze_error = 0, [], ""
     forget_pause(ctx, task, named)
 
 

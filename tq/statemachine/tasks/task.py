@@ -261,6 +261,7 @@ class NamedLimits:
         batch_max: The size of the largest batch that the task may join after its batch was halved, or 0.
         paid: The quotas that the current start has paid, or that the next one does not pay again.
         paused_limit: The ID of the limit that lists the task as a rejected call, or empty.
+        snooze_error: The exception from which the run with ``snooze_fence`` raised ``Snooze``, or empty.
     """
 
     own: tuple[LimitUse, ...] = ()
@@ -277,6 +278,11 @@ class NamedLimits:
     batch_max: int = 0
     paid: list[str] = attrs.Factory(list)
     paused_limit: bytes = b""
+    snooze_fence: int = 0
+    snooze_error: str = ""
+
+    def snooze_error_in(self, fence: int) -> str:
+        return self.snooze_error if fence == self.snooze_fence else ""
 
     @property
     def needs(self) -> tuple[LimitUse, ...]:
@@ -285,9 +291,9 @@ class NamedLimits:
 
     def pack(self) -> bytes:
         charged = None if self.charged == self.own else self.charged
-        later: list[object] = []
-        if self.paid or self.paused_limit:
-            later = [self.paid, self.paused_limit]
+        later: list[object] = [self.snooze_fence, self.snooze_error] if self.snooze_error else []
+        if later or self.paid or self.paused_limit:
+            later = [self.paid, self.paused_limit, *later]
         if later or self.batch_size or self.batch_max:
             later = [self.batch_size, self.batch_fence, self.batch_max, *later]
         return cbor.dumps(

@@ -19,15 +19,20 @@ SCANNED_MAX: Final = 200
 """The rows examined for an item and for each group around it. An item's ordinary dependents have such rows too."""
 
 
-def add_awaited_by(txn: ReadTxn, item: t.Task | Group, view: TaskView, is_visible: VisibilityCheck) -> None:
-    """Add ``awaited_by`` to an item's view, unless it would be empty. The item's own tasks precede its groups'."""
+def add_awaited_by(txn: ReadTxn, item: t.Task | Group, view: TaskView, is_visible: VisibilityCheck) -> int:
+    """Add ``awaited_by`` to an item's view, unless it would be empty, and return the number of rows examined.
+
+    The item's own tasks precede its groups'.
+    """
     if isinstance(item, t.Task) and not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
-        return
+        return 0
+    row_count = 0
     found: dict[bytes, None] = {}
     current: t.Task | Group | None = item
     while current is not None:
         prefix = keys.dependent(current.id)
         for key, mark in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCANNED_MAX):
+            row_count += 1
             id = key[keys.DEPENDENT_ID]
             # An empty row is an ordinary dependency, or a wait for an item that no step record refers to.
             if len(found) == LISTED_MAX or not (mark or _is_waiting_for(txn, id, current.id)):
@@ -38,6 +43,7 @@ def add_awaited_by(txn: ReadTxn, item: t.Task | Group, view: TaskView, is_visibl
         current = None if current.member is None else group.read(txn, current.member.group)
     if found:
         view["awaited_by"] = list(found)
+    return row_count
 
 
 def _is_waiting_for(txn: ReadTxn, task_id: bytes, id: bytes) -> bool:

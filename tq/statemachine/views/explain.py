@@ -19,6 +19,7 @@ from tq.statemachine.blockers.find import AHEAD_MAX, find_limit_wait
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
+from tq.statemachine.hooks import trigger
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.stored_text import HIDDEN_TASK, VisibilityCheck
 from tq.statemachine.tasks import debounce
@@ -107,7 +108,26 @@ def explain(
             f"; its step history has {rows:,} records, and the task fails when it exceeds {limits.STEP_LOG_ROWS_MAX:,}, so "
             "call `continue_as_new()` in long loops"
         )
-    return sentence, facts
+    if state not in FINAL_STATES and task.named is not None and (error := task.named.snooze_error_in(task.fence)):
+        facts["snooze_error"] = error
+        sentence += f"; it was snoozed after {error}"
+    elif state is State.SCHEDULED:
+        sentence = _add_last_error(sentence, facts)
+    return sentence + _explain_hooks(txn, task, facts, is_visible), facts
+
+
+def _explain_hooks(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Return a clause about a hook of the task that has not completed, or an empty string."""
+    for id in trigger.list_submitted(txn, task.id)[:LISTED_TASKS_MAX]:
+        if (is_visible is None or is_visible(id)) and (raw := txn.get(Table.TASKS, id)) is not None:
+            hook = t.unpack(id, raw)
+            if hook.state is not State.COMPLETED:
+                _queue, type_ = queue_and_type(txn, hook)
+                facts.setdefault("hooks", []).append([id, type_, hook.state.name.lower()])
+    if "hooks" not in facts:
+        return ""
+    id, type_, state = facts["hooks"][0]
+    return f"; its hook {type_!r} (task {id.hex()}) is {state}"
 
 
 def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:

@@ -63,6 +63,8 @@ def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts, sc
         clauses.append(f"; it reopens in {format_duration(limit['opens_in_ms'])}")
     if wait.is_outranked:
         clauses.append("; other tasks that need the limit come first")
+    if wait.error and scope.is_unrestricted:  # The call may belong to any queue.
+        clauses.append(f"; a call paused it after {wait.error}")
     return "".join(clauses)
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any, Final, cast
 
 from tq import limits
@@ -20,7 +21,8 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.util.quantities import pluralize
 
-SCANNED_MAX: Final = 1_000
+PAGE_MEMBERS: Final = 500
+SCANNED_MAX: Final = 10_000
 """The maximum number of members scanned for an explanation."""
 SHOWN_MAX: Final = 10
 
@@ -112,9 +114,11 @@ def explain_group(
             "dead: the group was left open for too long without new members; retry it to finish with the members it has",
             facts,
         )
-    if record.state is State.DEAD:
+    if failed or record.state is State.DEAD:
         failures = _failed_members(txn, record)
-        first = facts["failed_members"] = [member for member in failures if is_visible is None or is_visible(member[0])]
+        facts["failed_members"] = [member for member in failures if is_visible is None or is_visible(member[0])]
+    if record.state is State.DEAD:
+        first = facts["failed_members"]
         example = f"; the first failure is {_describe_member(first[0])}" if first else ""
         return f"dead: {failed:,} {of_total} did not complete{example}; retrying the group reruns them", facts
     ended = total - sum([record.counts[state] for state in group_record.UNFINISHED_STATES])
@@ -157,11 +161,32 @@ def _purged_view(id: bytes, group_id: bytes) -> TaskView:
 
 
 def _unfinished_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
-    """Return ``[ID, state name]`` for up to ``SHOWN_MAX`` unfinished members among a group's first ``SCANNED_MAX``."""
-    # A task can be listed twice, so remove duplicates. The empty position starts at the first member.
-    ids = dict.fromkeys([row.id for row in group.read_members(txn, record.id, b"", SCANNED_MAX)])
-    states = [(id, state_and_reason) for id in ids if (state_and_reason := _read_state(txn, id)) is not None]
-    return [[id, state.name.lower()] for id, (state, _reason) in states if state not in FINAL_STATES][:SHOWN_MAX]
+    """Return ``[ID, state name]`` for the first few unfinished members."""
+    unfinished = (
+        [id, state.name.lower()]
+        for id, state, _reason in _scan_incomplete(txn, record, with_steps=True)
+        if state not in FINAL_STATES
+    )
+    return list(islice(unfinished, min(SHOWN_MAX, record.unfinished_count)))
+
+
+def _scan_incomplete(txn: ReadTxn, record: Group, *, with_steps: bool) -> Iterator[tuple[bytes, State, int]]:
+    """Yield the ID, state and reason of each stored member that has not completed, among the first ``SCANNED_MAX``."""
+    position = b""
+    seen: set[bytes] = set()  # A task can be listed twice.
+    for _page in range(SCANNED_MAX // PAGE_MEMBERS):
+        rows = group.read_members(txn, record.id, position, PAGE_MEMBERS)
+        ids = [id for _position, id, is_step, _is_alias in rows if with_steps or not is_step]
+        headers = txn.get_many(Table.TASKS, ids)
+        for id in ids:
+            if id in seen or (id in headers and t.state_of(headers[id]) is State.COMPLETED):
+                continue
+            seen.add(id)
+            if (found := _read_state(txn, id)) is not None and found[0] is not State.COMPLETED:
+                yield id, *found
+        if len(rows) < PAGE_MEMBERS:
+            return
+        position = rows[-1].position
 
 
 def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
@@ -172,15 +197,14 @@ def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
     """
     failures: dict[bytes, str] = {}
     causes = dependency_edges.RootCauseFinder(txn)
-    for _place, id, is_step, _is_alias in group.read_members(txn, record.id, b"", SCANNED_MAX):
-        # A purged member has no state. Treating it as completed leaves it out.
-        state, reason = _read_state(txn, id) or (State.COMPLETED, 0)
-        if state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
-            cause = causes.find(id)
-            state, _reason = _read_state(txn, cause) or (state, 0)
-            failures[cause] = state.name.lower()
-            if len(failures) == SHOWN_MAX:
-                break
+    incomplete = _scan_incomplete(txn, record, with_steps=False)
+    failed = ((id, state) for id, state, reason in incomplete if state in FINAL_STATES and reason not in NO_FAILURE)
+    for id, member_state in islice(failed, min(PAGE_MEMBERS, record.failure_count)):
+        cause = causes.find(id)
+        state, _reason = _read_state(txn, cause) or (member_state, 0)
+        failures[cause] = state.name.lower()
+        if len(failures) == SHOWN_MAX:
+            break
     return [[id, state] for id, state in failures.items()]
 
 

@@ -40,6 +40,7 @@ class Obstacle(NamedTuple):
     is_outranked: bool
     running: int
     step: str | None
+    error: str
 
 
 def find_obstacle(txn: ReadTxn, task: Task, now_ms: int) -> Obstacle | None:
@@ -61,7 +62,9 @@ def find_obstacle(txn: ReadTxn, task: Task, now_ms: int) -> Obstacle | None:
         return None
     use, limit, start_ms, is_outranked = waits[0]
     known_start_ms = start_ms if start_ms < NEVER else None
-    return Obstacle(use, limit.value, known_start_ms, limit.paused_until_ms > now_ms, is_outranked, limit.running, step)
+    return Obstacle(
+        use, limit.value, known_start_ms, limit.paused_until_ms > now_ms, is_outranked, limit.running, step, limit.error
+    )
 
 
 def list_limits(txn: ReadTxn, now_ms: int) -> list[LimitView]:
@@ -102,6 +105,7 @@ def _view(txn: ReadTxn, index: LimitIndex, gates: Gates, name: str) -> LimitView
     if limit.is_retired:
         source = "retired"
     since_ms = _oldest_pending_ms(txn, gates, id, list(index.lanes.by_limit.get(id, {}).values()))
+    is_rejecting = limit.rejections and (limit.waiting or limit.running or _has_rejected_calls(txn, id))
     return {
         "name": name,
         "kind": None if definition is None else definition.kind,
@@ -113,7 +117,14 @@ def _view(txn: ReadTxn, index: LimitIndex, gates: Gates, name: str) -> LimitView
         "units_charged": limit.units_charged,
         "units_refunded": limit.units_refunded,
         "keys": [],
+        "rejections": limit.rejections if is_rejecting else 0,
+        "error": limit.error if is_rejecting else "",
     }
+
+
+def _has_rejected_calls(txn: ReadTxn, id: bytes) -> bool:
+    prefix = keys.rejected_call(id)
+    return bool(txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1))
 
 
 def _key_view(key: str, limit: NamedLimit, whole: LimitView, now_ms: int) -> LimitKeyView:

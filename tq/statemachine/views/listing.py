@@ -45,6 +45,7 @@ from tq.statemachine.durable.keyed_promises import IDS_END, UNLISTED_PREFIX, fin
 from tq.statemachine.limits import gated_lanes, key_limits
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
+from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
 from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.store import keys
@@ -199,6 +200,8 @@ def _read_page(
             task = t.unpack(id, raw)
             # ``parts=0`` leaves out the large optional parts, such as the result and the attempt history.
             tasks.append(task_view(txn, task, parts=0, payload_bytes=payload_bytes))
+            if payload_bytes:
+                matcher.row_reads += add_awaited_by(txn, task, tasks[-1], is_visible=None)
             read_bytes += task.spec_bytes + view_bytes(tasks[-1])
         if matcher.interrupted is not None:
             return _Page(tasks, cursor, interrupted=matcher.interrupted)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import anyio
 
 from tq.client.async_client import AsyncClient
+from tq.client.causes import facts_of
 from tq.client.models import TaskInfo
 from tq.model.enums import FINAL_STATE_NAMES, NO_PARTS, PART_RESULT, STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
@@ -54,7 +55,7 @@ async def load_page(
             lambda: client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
     fits_on_one_page = cursor is None and page.cursor is None
-    facts = cast(ExplainFacts, explanation.facts)
+    facts = facts_of(explanation)
     # The blockers are the unfinished members, or else the members that failed.
     blockers = facts.get("waits_for") or facts.get("failed_members") or []
     ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
@@ -62,6 +63,7 @@ async def load_page(
     return {
         "group": group,
         "explanation": strip_state(group.state, explanation.why),
+        "causes": explanation.causes,
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],

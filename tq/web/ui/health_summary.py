@@ -106,6 +106,8 @@ def _describe_activity(overview: Overview, metrics: Metrics) -> str:
     # This names the queue with the oldest pending task. It is empty if no unpaused queue has any.
     if metrics.oldest_queue:
         backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
+    elif any(queue.pending_total and queue.settings.paused is None for queue in overview.queues):
+        backlog = "Some tasks are waiting for their key's quota."
     else:
         backlog = "Only paused queues have pending tasks." if metrics.pending else "No tasks are pending."
     if metrics.completed_per_s:
@@ -145,9 +147,9 @@ class Metrics:
 
 
 def compute_metrics(overview: Overview) -> Metrics:
-    """Compute the key metrics. Paused queues count as pending, but not towards the oldest pending task."""
-    active_queues = [queue for queue in overview.queues if queue.settings.paused is None and queue.pending_total]
-    oldest = max(active_queues, key=lambda queue: queue.longest_wait, default=None)
+    """Compute the key metrics. The oldest pending task ignores paused queues and keys that are at their quota."""
+    active_queues = [queue for queue in overview.queues if _is_waiting_to_be_served(queue)]
+    oldest = max(active_queues, key=_get_oldest_age_s, default=None)
     pending = sum(queue.pending_total for queue in overview.queues)
     history = overview.history
     if history is None:
@@ -181,8 +183,13 @@ def compute_metrics(overview: Overview) -> Metrics:
     )
 
 
+def _is_waiting_to_be_served(queue: QueueInfo) -> bool:
+    is_at_quota = queue.blocked >= queue.pending_total and queue.oldest_blocked_id and not queue.oldest_stalled_id
+    return bool(queue.pending_total) and queue.settings.paused is None and not is_at_quota
+
+
 def _get_oldest_age_s(queue: QueueInfo | None) -> float:
-    return 0.0 if queue is None else queue.longest_wait
+    return 0.0 if queue is None else max(queue.oldest_ready_age, queue.oldest_stalled_age)
 
 
 def _get_queue_name(queue: QueueInfo | None) -> str:

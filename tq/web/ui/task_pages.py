@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final
 from urllib.parse import urlencode
 
+import anyio
 import attrs
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
+from tq.client.causes import facts_of, find_subject
 from tq.client.filters import Filters
 from tq.client.models import TaskInfo
-from tq.errors import NotFound
+from tq.errors import InvalidRequest, NotFound
 from tq.model import legacy_text
-from tq.model.enums import PART_RESULT
-from tq.model.explain_facts import ExplainFacts
+from tq.model.enums import HOOK_HEADER, PART_RESULT
 from tq.observability.diagnostics import build_group_filter
 from tq.web.api import jobs, steps, tasks
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
 from tq.web.request_context import RequestContext
-from tq.web.ui import durable_page, group_page, promise_form, selection, task_list
+from tq.web.ui import durable_page, group_page, promise_form, selection, task_list, task_tree
 from tq.web.ui.actions import PAST_TENSES
 from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_parameters, get_int_parameter, paginate
 from tq.web.ui.render import strip_state
@@ -31,8 +33,8 @@ from tq.web.ui.suggestions import suggest_actions
 
 TASKS_SHOWN: Final = 50
 JOBS_SHOWN: Final = 100
-
-
+TOP_LEVEL_PAGE_TASKS: Final = 200
+TOP_LEVEL_SCAN_S: Final = 2.0
 ID_DIGITS_MIN: Final = 6
 
 
@@ -45,6 +47,7 @@ async def show_tasks(page: PageRequest) -> Response:
     request = page.request
     parameters = {name: value for name, value in request.query_params.multi_items() if value}
     within = parameters.pop("within", "")
+    hides_children = parameters.pop("children", "") == "hide"
     if within:
         parameters["created_since"] = convert_age_to_timestamp(page, within)
     arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
@@ -52,7 +55,7 @@ async def show_tasks(page: PageRequest) -> Response:
     )
     context = page.context
     task_page, all_queues = await gather(
-        lambda: tasks.list_tasks(context, **arguments),
+        lambda: (_list_top_level if hides_children else tasks.list_tasks)(context, **arguments),
         lambda: context.cache.get_or_fetch(
             "queues", lambda: fetch_or_none(context.client.queues(timeout=LEADER_TIMEOUT_S))
         ),
@@ -64,6 +67,8 @@ async def show_tasks(page: PageRequest) -> Response:
     if within:
         link_parameters["within"] = within
     filters = {name: text for name, text in link_parameters.items() if name not in ("oldest_first", "within")}
+    if hides_children:
+        link_parameters["children"] = "hide"
     states = request.query_params.getlist("state")
     return page.render(
         "tasks.html",
@@ -71,6 +76,7 @@ async def show_tasks(page: PageRequest) -> Response:
         next=task_page.next,
         looked_until=task_page.looked_until,
         within=within,
+        hides_children=hides_children,
         oldest_first="oldest_first" in parameters,
         filters={**dict.fromkeys(tasks.FILTER), **filters},
         has_filter=bool(link_parameters),
@@ -80,6 +86,18 @@ async def show_tasks(page: PageRequest) -> Response:
         query=urlencode(link_parameters),
         query_next=urlencode({**link_parameters, "cursor": task_page.next or ""}),
     )
+
+
+async def _list_top_level(context: RequestContext, limit: int, cursor: str | None = None, **query: Any) -> tasks.Tasks:
+    """List about ``limit`` tasks that are neither children nor hooks. The page ends early if that takes too long."""
+    items: list[TaskInfo] = []
+    deadline = anyio.current_time() + TOP_LEVEL_SCAN_S
+    while True:
+        page = await tasks.list_tasks(context, limit=TOP_LEVEL_PAGE_TASKS, cursor=cursor, **query)
+        items += [task for task in page.items if not task.awaited_by and HOOK_HEADER not in task.headers]
+        cursor = page.next
+        if cursor is None or len(items) >= limit or anyio.current_time() >= deadline:
+            return attrs.evolve(page, items=items)
 
 
 async def list_completions(page: PageRequest) -> Response:
@@ -105,8 +123,8 @@ async def show_task(page: PageRequest) -> Response:
         lambda: steps.load_step_table(page.context, task, page.site.api.now_s()),
         lambda: durable_page.count_same_divergence(client, task),
     )
-    facts = cast(ExplainFacts, explanation.facts)
-    lacks_worker = facts.get("has_worker") is False  # A missing value does not mean that there is no worker.
+    facts, subject = facts_of(explanation), facts_of(find_subject(explanation))
+    lacks_worker = subject.get("has_worker") is False  # A missing value does not mean that there is no worker.
     workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if lacks_worker else None
     # The page shows the state and the last error separately, so the explanation omits them.
     return page.render(
@@ -114,7 +132,12 @@ async def show_task(page: PageRequest) -> Response:
         task=task,
         explanation=strip_state(task.state, facts.get("summary") or legacy_text.read_summary(explanation.why)),
         payload_text=get_editable_payload(task),
-        suggestions=suggest_actions(facts, workers),
+        causes=explanation.causes,
+        snooze_error=facts.get("snooze_error"),
+        tree=await task_tree.load_tree(
+            client, explanation, [row.step for row in step_table.rows] if step_table else ()
+        ),
+        suggestions=suggest_actions(subject, workers),
         limit_wait=facts.get("limit", {}),
         steps=step_table,
         stored_values={} if stored is None else stored.values,
@@ -180,7 +203,7 @@ async def show_failures(page: PageRequest) -> Response:
 
 
 async def search(page: PageRequest) -> Response:
-    """Redirect to the first match for the search text, trying task IDs, queues, task types and error classes."""
+    """Redirect to the first match for the search text, trying task IDs, queues, task types, errors and tags."""
     text = page.request.query_params.get("q", "").strip()
     client = page.context.client
     digits = text.replace("-", "").lower()
@@ -192,11 +215,12 @@ async def search(page: PageRequest) -> Response:
             return RedirectResponse(page.site.renderer.tasks_url(id_prefix=text), SEE_OTHER)
     if any(queue.name == text for queue in await client.queues()):
         return RedirectResponse(page.site.renderer.queue_url(text), SEE_OTHER)
-    candidate_filters: list[Filters] = [{"type": text}, {"error": text}] if text else []
+    candidate_filters: list[Filters] = [{"type": text}, {"error": text}, {"tag": text}] if text else []
     for filters in candidate_filters:
-        if (await client.list(limit=1, **filters)).tasks:
-            return RedirectResponse(page.site.renderer.tasks_url(**filters), SEE_OTHER)
-    error = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
+        with suppress(InvalidRequest):  # The text is not a valid value for this filter.
+            if (await client.list(limit=1, **filters)).tasks:
+                return RedirectResponse(page.site.renderer.tasks_url(**filters), SEE_OTHER)
+    error = NotFound(f"no task ID, queue, task type, error class or tag matches {text[:100]!r}")
     return page.site.show_error(page.request, error, search_text=text, title="No results")
 
 

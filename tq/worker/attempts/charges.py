@@ -22,6 +22,7 @@ from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, Gr
 from tq.protocol.outcomes import AttemptOutcome, replace_surrogates
 from tq.util.interrupt_safe import new_lock
 from tq.util.records import define
+from tq.util.redact import mask_secrets
 from tq.verdicts import Snooze, deciding
 from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import (
@@ -34,7 +35,7 @@ from tq.worker.attempts.limit_requests import (
     Uses,
     limit_set,
 )
-from tq.worker.attempts.outcomes import ITEMIZED, delay_ms_of
+from tq.worker.attempts.outcomes import ITEMIZED, delay_ms_of, error_message, error_type_name
 from tq.worker.attempts.state import LAZY_INIT_LOCK
 from tq.worker.context import Context
 from tq.worker.durable.mistakes import warn
@@ -88,6 +89,7 @@ class AttemptCharges:
         self.holds_slot = False  # Whether the tasks that this one awaits may need one of its concurrency slots.
         self._prepaid = prepaid
         self._pause: Pause | None = None
+        self._snooze_error = ""
         self._task_settlement: Handoff[LimitResponse] | None = None
         self._context = context
         self._unused_prepaid = {limit_set(prepaid): prepaid} if prepaid else {}  # Removal from a dict needs no lock.
@@ -130,10 +132,11 @@ class AttemptCharges:
         return Pause(name, key, max(for_ms, PAUSE_MS_MIN))
 
     def note_pause(self, error: BaseException) -> None:
-        """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker.
+        """Remember the pause and the cause of the task's own ``Snooze``, which ``finish`` sends to the broker.
 
         If several items of a batch ask for one, the longest applies.
         """
+        self._snooze_error = describe_snooze_cause(error) or self._snooze_error
         pause = self.find_pause(error)
         if pause is not None and (self._pause is None or pause.for_ms > self._pause.for_ms):
             self._pause = pause
@@ -168,13 +171,13 @@ class AttemptCharges:
         if self.task_charge.uses:
             self.refund(self.task_charge)
 
-    def settle(self, charge: Charge, pause: Pause | None) -> Handoff[LimitResponse]:
+    def settle(self, charge: Charge, pause: Pause | None, error: str = "") -> Handoff[LimitResponse]:
         """End a charge whose step or task has run, without waiting for the broker.
 
         A pause refunds the estimates, but not the units that ``Limit.used`` has reported for earlier calls.
         """
         used = charge.corrections if pause is None else dict(charge.used)
-        return self._send_settlement(Settle(charge.number, used, is_unused=False, pause=pause))
+        return self._send_settlement(Settle(charge.number, used, is_unused=False, pause=pause, error=error))
 
     def _send_settlement(self, request: Settle) -> Handoff[LimitResponse]:
         settlement = self._send(request)
@@ -229,9 +232,19 @@ class AttemptCharges:
         """Refund an unused prepaid charge and settle the task's own. Return the settlements that are in progress."""
         if (unused := self.take_prepaid(self._prepaid)) is not None:
             self.refund(unused)
-        if self._pause is not None or self.task_charge.corrections:
-            self._task_settlement = self.settle(self.task_charge, self._pause)
+        if self._pause is not None or self.task_charge.corrections or self._snooze_error:
+            self._task_settlement = self.settle(self.task_charge, self._pause, self._snooze_error)
         return list(self._settlements)
+
+
+def describe_snooze_cause(error: BaseException) -> str:
+    """Return the exception that a traceback would show as the cause of a ``Snooze``, or an empty string."""
+    snooze = deciding(error)
+    cause = snooze.__cause__ if snooze.__suppress_context__ else snooze.__context__
+    if cause is None:
+        return ""
+    text = mask_secrets(f"{error_type_name(type(cause))}: {error_message(cause)[: limits.ERROR_TEXT_BYTES_MAX]}")
+    return replace_surrogates(" ".join(text.split()))[: limits.SNOOZE_ERROR_CHARS_MAX]
 
 
 def charges_of(context: Context) -> AttemptCharges:

@@ -40,13 +40,14 @@ class Settle(NamedTuple):
     """A request to end a charge, or to withdraw the request for it.
 
     ``used`` has the actual units by limit name, and the other estimates stand. ``pause`` refunds those estimates
-    instead, and ``is_unused`` refunds the whole charge.
+    instead, and ``is_unused`` refunds the whole charge. ``error`` is the exception behind a ``Snooze``.
     """
 
     charge_number: int
     used: dict[str, int]
     is_unused: bool
     pause: Pause | None
+    error: str = ""
 
 
 class Acquired(NamedTuple):

@@ -105,7 +105,14 @@ def pack_limit_request(request: LimitRequest) -> list[Any]:
             request.step,
             list(map(list, request.declared)),
         ]
-    return [False, request.charge_number, request.used, request.is_unused, request.pause and list(request.pause)]
+    return [
+        False,
+        request.charge_number,
+        request.used,
+        request.is_unused,
+        request.pause and list(request.pause),
+        request.error,
+    ]
 
 
 def unpack_limit_request(fields: list[Any]) -> LimitRequest:
@@ -115,5 +122,5 @@ def unpack_limit_request(fields: list[Any]) -> LimitRequest:
         return Acquire(
             charge_number, uses_from_wire(uses), wait_ms, is_idle, step, tuple(map(LimitDeclaration._make, declared))
         )
-    used, is_unused, pause = others
-    return Settle(charge_number, used, is_unused, pause and Pause(*pause))
+    used, is_unused, pause, error = others
+    return Settle(charge_number, used, is_unused, pause and Pause(*pause), error)

@@ -55,6 +55,14 @@ def test_waiting_program_reports_the_bug_in_its_task(sandbox, start):
     expect_output(start(sys.executable, "-c", program), "ZeroDivisionError")
 
 
+def test_waiting_program_suggests_the_name_under_which_the_worker_imported_its_module(sandbox, start):
+    (sandbox.folder / "billing.py").write_text(TASKS)
+    (sandbox.folder / "backend").symlink_to(".")
+    expect_output(start(*TQ_COMMAND, "worker", "backend.billing"), "session opened")
+    caller = start(sys.executable, "-c", "import billing; billing.ratio.submit(1).result()")
+    expect_output(caller, "backend.billing.ratio")
+
+
 def test_interactive_task_can_be_redefined_but_needs_an_inline_broker(start):
     cells = """
 from tq.testing import inline

@@ -15,6 +15,7 @@ from tq.errors import InvalidRequest, NotFound, PermissionDenied, SessionLost, f
 from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode, promise_id
 from tq.protocol import messages as m
+from tq.protocol.grants import GrantRow
 from tq.statemachine import stored_text
 
 
@@ -277,3 +278,25 @@ def test_awaited_by_omits_hidden_tasks(both: Both) -> None:
     assert both.ana.get(task_id(4))["awaited_by"] == [VISIBLE]
     assert "awaited_by" not in both.ana.get(task_id(3))
     assert "awaited_by" not in both.ana.call(m.ExplainTask, task_id(3)).facts
+
+
+def test_listing_omits_hidden_parents(both: Both) -> None:
+    both.admin.submit(task(3, queue="mail.a", kept_for=OTHER), task(4, queue="mail.a", kept_for=VISIBLE))
+    tasks = both.ana.call(m.ListTasks, {}, payload_bytes=10).tasks
+    assert {view["id"]: view["awaited_by"] for view in tasks if "awaited_by" in view} == {task_id(4): [VISIBLE]}
+
+
+def test_error_of_a_paused_limit_is_hidden_from_restricted_keys(both: Both) -> None:
+    uses = (("mail.api", None, 1),)
+    both.admin.call(m.ChangeLimit, "mail.api", "set", None, "rate", "5/s")
+    both.admin.submit(task(3, queue="payroll", limits=uses), task(4, queue="mail.a", limits=uses))
+    session = both.admin.register(types=("work", Feature.LIMITS), queues=("payroll",))
+    (grant,) = both.admin.claim(session, 1)
+    both.admin.call(
+        m.SettleLimits,
+        session,
+        [[task_id(3), GrantRow(*grant).fence, 0, [], False, ["mail.api", None, 60_000], "salary"]],
+    )
+    for request in ((m.Limits,), (m.ExplainTask, task_id(4))):
+        assert "salary" not in repr(both.ana.call(*request))
+        assert "salary" in repr(both.admin.call(*request))

@@ -25,9 +25,8 @@ def blocked(d):
 
 
 def oldest(d, search=None, keys_max=10):
-    return (search or OldestBlocked(0)).search(
-        d.txn, count_blocked(d.txn, 0, d.machine.gates(d.now_ms)).lines, keys_max
-    )
+    gates = d.machine.gates(d.now_ms)
+    return (search or OldestBlocked(0)).search(d.txn, gates, count_blocked(d.txn, 0, gates).lines, keys_max).blocked
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -94,7 +93,9 @@ def test_reads_do_not_grow_with_the_number_of_keys():
             d.submit(*range(3 * n, 3 * n + 3), concurrency_key=(f"k{n}", 1))
         d.claim(key_count // 2)
         txn = CountingTxn(d.txn)
-        OldestBlocked(0).search(txn, count_blocked(txn, 0, d.machine.gates(d.now_ms)).lines, 10)
+        OldestBlocked(0).search(
+            txn, d.machine.gates(d.now_ms), count_blocked(txn, 0, d.machine.gates(d.now_ms)).lines, 10
+        )
         return txn.reads
 
     assert reads(400) == reads(100)
@@ -124,7 +125,10 @@ def test_search_finds_the_tasks_of_its_own_queue_that_a_key_of_a_named_limit_blo
     for name, n in [("a", 2), ("b", 1)]:
         queue = d.machine.queue_number(name)
         lines = count_blocked(d.txn, queue, d.machine.gates(d.now_ms)).lines
-        assert OldestBlocked(queue).search(d.txn, lines, 10) == (START_MS + n, id_of(n))
+        assert OldestBlocked(queue).search(d.txn, d.machine.gates(d.now_ms), lines, 10).blocked == (
+            START_MS + n,
+            id_of(n),
+        )
 
 
 def test_reads_do_not_grow_with_the_number_of_other_limited_queues():

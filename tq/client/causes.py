@@ -1,0 +1,85 @@
+"""Follows the links between tasks from an explanation to its cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, cast
+
+from tq.client.effects import Operation
+from tq.client.models import Explanation
+from tq.errors import NotFound
+from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.explain_facts import ExplainFacts
+
+LINKS_MAX: Final = 10
+Explain = Callable[[str], Operation[Explanation]]
+
+
+def find_causes(explain: Explain, explanation: Explanation) -> Operation[list[Explanation]]:
+    """Return the tasks and groups that account for a task's state, from the nearest to the root cause.
+
+    A task waits, or was skipped, because of the item that it needs. In the other direction, a child task or promise is
+    cancelled when the durable task that awaits it stops. A completed task's work is not done until its hook completes.
+    """
+    causes: list[Explanation] = []
+    seen = {explanation.facts.get("id", "")}
+    while len(causes) < LINKS_MAX and (cause := (yield from _find_cause(explain, facts_of(explanation), seen))):
+        causes.append(explanation := cause)
+    return causes
+
+
+def facts_of(explanation: Explanation) -> ExplainFacts:
+    return cast(ExplainFacts, explanation.facts)
+
+
+def find_subject(explanation: Explanation) -> Explanation:
+    """Return the item that needs the user's attention: a task that has failed, or else its root cause."""
+    has_failed = explanation.facts.get("state") in FINAL_STATE_NAMES and explanation.facts["state"] != "completed"
+    return explanation.causes[-1] if explanation.causes and not has_failed else explanation
+
+
+def describe_cause(cause: Explanation) -> str:
+    return f"{cause.facts['type'] or 'group'} {cause.facts['id']} is {cause.why}"
+
+
+def describe_with_root_cause(explanation: Explanation) -> str:
+    return ". Cause: ".join([explanation.why, *map(describe_cause, explanation.causes[-1:])])
+
+
+def _find_cause(explain: Explain, facts: ExplainFacts, seen: set[str]) -> Operation[Explanation | None]:
+    is_cancelled = facts.get("state") == "cancelled" and not facts.get("reason")
+    for id in facts.get("awaited_by", []) if is_cancelled else _needed_ids(facts):
+        if id in seen:
+            continue
+        seen.add(id)
+        try:
+            other = yield from explain(id)
+        except NotFound:  # It was purged in the meantime.
+            continue
+        if not is_cancelled or _stopped_first(facts_of(other), facts):
+            return other
+    return None
+
+
+def _needed_ids(facts: ExplainFacts) -> list[str]:
+    """Return the IDs of the items that a task or group is waiting for, or whose failure ended it."""
+    match facts:
+        case {"skipped_by": row}:
+            rows = [row]
+        case {"state": "dead"}:
+            rows = facts.get("failed_members", [])
+        case {"state": "completed"}:
+            rows = facts.get("hooks", [])
+        case _:
+            rows = facts.get("waits_for", [])
+    return [id for id, *_ in rows]
+
+
+def _stopped_first(parent: ExplainFacts, child: ExplainFacts) -> bool:
+    """Return whether the parent stopped before its child was cancelled, rather than as a result of that."""
+    if parent["state"] not in FINAL_STATE_NAMES:
+        return bool(parent.get("cancelling"))
+    cancelled_at = child.get("ended_at") or 0
+    # Times can be equal. A parent that the cancellation resumed has started again since then.
+    was_resumed = parent["state"] != "cancelled" and (parent.get("started_at") or 0) >= cancelled_at
+    return (parent.get("ended_at") or 0) <= cancelled_at and not was_resumed
