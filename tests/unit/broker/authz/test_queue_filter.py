@@ -291,6 +291,7 @@ def test_error_of_a_paused_limit_is_hidden_from_restricted_keys(both: Both) -> N
     both.admin.call(m.ChangeLimit, "mail.api", "set", None, "rate", "5/s")
     both.admin.submit(task(3, queue="payroll", limits=uses), task(4, queue="mail.a", limits=uses))
     session = both.admin.register(types=("work", Feature.LIMITS), queues=("payroll",))
+    both.admin.register(2, types=("work", Feature.LIMITS), queues=("mail.a",))
     (grant,) = both.admin.claim(session, 1)
     both.admin.call(
         m.SettleLimits,
