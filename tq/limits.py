@@ -91,6 +91,9 @@ BATCH_BYTES_MAX: Final = 12 * MIB  # The specs of one submission, or the results
 GRANT_BYTES_MAX: Final = 12 * MIB  # The grants of one claim, which always has room for one task.
 TASK_INPUTS_BYTES_MAX: Final = 64 * KIB  # Results of other tasks in a grant. The worker fetches the rest.
 GRANT_INPUTS_BYTES_MAX: Final = 2 * MIB  # Inputs and step logs in all grants of one claim.
+GRANT_WATCHED_BYTES_MAX: Final = MIB  # The watched tasks in the grants of one claim. Other hooks read theirs.
+WATCHED_SPEC_BYTES_MAX: Final = 16 * KIB  # A watched task that is sent with its hook's grant.
+PREFETCH_WAIT_MS_MAX: Final = 1_000  # The time within which a worker starts or returns a prefetched task.
 GRANT_STEP_LOG_BYTES_MAX: Final = 256 * KIB  # The step log in a grant. The worker fetches the rest.
 STEP_LOG_PAGE_BYTES: Final = 1 * MIB  # A page always has at least one row.
 FRAME_BYTES_MAX: Final = 16 * MIB  # The type byte and the body.
@@ -295,7 +298,7 @@ PORT_HTTP: Final = 8_080
 # ---- Relations between limits ------------------------------------------------------------------------
 assert PAYLOAD_BYTES_MAX < SPEC_BYTES_MAX < BATCH_BYTES_MAX < FRAME_BYTES_MAX
 assert SPEC_BYTES_MAX < GRANT_BYTES_MAX
-assert GRANT_BYTES_MAX + GRANT_INPUTS_BYTES_MAX < FRAME_BYTES_MAX
+assert GRANT_BYTES_MAX + GRANT_INPUTS_BYTES_MAX + GRANT_WATCHED_BYTES_MAX < FRAME_BYTES_MAX
 assert PUBSUB_REPLY_BYTES_MAX + PUBSUB_MESSAGE_BYTES_MAX < FRAME_BYTES_MAX
 assert RESULT_BYTES_MAX < BATCH_BYTES_MAX
 assert STEP_LOG_ROW_BYTES_MAX < BATCH_BYTES_MAX

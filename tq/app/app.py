@@ -35,6 +35,7 @@ from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
 from tq.app.value import Value
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
+from tq.client.base import ClientBase
 from tq.client.fork_safety import register_for_fork
 from tq.client.ids import TaskId, to_bytes
 from tq.client.middleware import ClientMiddleware
@@ -931,6 +932,11 @@ class App(CopiedByReference):
         if client is None:
             raise InvalidState("the app is not open in this event loop. Make this call inside `async with app:`.")
         return client
+
+    def _observe_index(self, index: int) -> bool:
+        """Make the caller's later reads at least as recent as this log index, or return False."""
+        client = self._current_async_client() or self.client  # A replacement from `use` can be any object.
+        return isinstance(client, ClientBase) and client._observe_index(index)
 
     def _current_async_client(self) -> AsyncClient | None:
         """Return the ``AsyncClient`` for this event loop, or None. A client installed with ``use`` takes precedence."""

@@ -1,7 +1,7 @@
 """Completion hooks: their declaration with ``@app.on_finished``, and the handler that runs them in a worker.
 
-A hook's payload has only the watched task's ID. The handler reads that task from the leader, so a hook that runs late
-sees the task's current state instead of the one that triggered it.
+A hook's payload has only the watched task's ID. The leader sends that task with the hook's grant, or else the handler
+reads it from the leader. A hook that runs late therefore sees the task's current state, not the one that triggered it.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from tq.app.streams import PartPublisher
 from tq.app.task import BoundTask
 from tq.app.workflows.parent_results import ParentResults, result_parameters
 from tq.app.workflows.result_conversion import ResultConverter
+from tq.client.ids import to_text
 from tq.client.models import TaskInfo
 from tq.client.specs import TaskSpec, encode
 from tq.client.sync_client import Client
@@ -38,9 +39,9 @@ from tq.client.validation import check_text
 from tq.errors import ConfigError, InvalidRequest, NotFound, PayloadTooLarge, RemoteError
 from tq.model.enums import CRON_HEADER, NO_FAILURE
 from tq.model.exported_history import ExportedHistory
-from tq.model.hooks import HookDeclaration, check_states, check_template, read_watched_id
+from tq.model.hooks import HookDeclaration, WatchedTask, check_states, check_template, read_watched_id
 from tq.model.manifest import TaskDeclaration
-from tq.model.task_spec import check_name
+from tq.model.task_spec import check_name, parse
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.context import Context
 
@@ -134,22 +135,30 @@ class Hook:
                     )
         limits.check_functions()
 
-    def fetch_arguments(self, payload: bytes) -> Effects[Arguments | None]:
-        """Read the watched task, and return the function's arguments. Return None if it must not be called."""
+    def _fetch_watched(self, payload: bytes) -> Effects[TaskInfo]:
         try:
             id = read_watched_id(payload)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        parameters = self.definition.parameters
         parts = _PART_RESULT | (_PART_PAYLOAD if self._argument_names else 0)
         try:
             # A follower might still show the task as running.
-            info = yield from client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True)
+            return (yield from client_call(self.watched.app, Client.get, id, parts=parts, linearizable=True))
         except NotFound as error:
             if error.detail.get("purged"):  # Only the rerun of a completed hook can outlive its task.
                 raise BadArguments(InvalidRequest(f"cannot run the hook, because {error.message}")) from error
             error.add_note("A hook's worker needs an API key that may access the watched task's queue.")
             raise
+
+    def fetch_arguments(self, payload: bytes, context: Context) -> Effects[Arguments | None]:
+        """Read the watched task, and return the function's arguments. Return None if it must not be called."""
+        watched = None if context._watched is None else WatchedTask(*context._watched)
+        # The function's own reads from a follower must not show the task as running.
+        if watched is not None and self.watched.app._observe_index(watched.log_index):
+            info = _to_info(watched)
+        else:
+            info = yield from self._fetch_watched(payload)
+        id, parameters = info.id, self.definition.parameters
         if info.type != self.watched.name:
             problem = f"{self.definition.name} watches {self.watched.name}, but task {id} has the type {info.type}"
             raise BadArguments(InvalidRequest(problem), may_fit_elsewhere=True)
@@ -296,19 +305,30 @@ class HookInvoker(TaskInvoker):
     def _call(
         self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
     ) -> Any:
-        arguments = run_effects(self._hook.fetch_arguments(payload))
+        arguments = run_effects(self._hook.fetch_arguments(payload, context))
         return None if arguments is None else super()._call(payload, context, resources, arguments)
 
     async def _acall(
         self, payload: bytes, context: Context, resources: dict[str, Any], arguments: Arguments | None = None
     ) -> Any:
-        arguments = await arun_effects(self._hook.fetch_arguments(payload))
+        arguments = await arun_effects(self._hook.fetch_arguments(payload, context))
         return None if arguments is None else await super()._acall(payload, context, resources, arguments)
 
     @property
     def handler(self) -> Callable[..., Any]:
         """The function that the worker calls for each attempt."""
         return self.arun if self._hook.definition.is_async else self.run
+
+
+def _to_info(watched: WatchedTask) -> TaskInfo:
+    """Convert the task in a hook's grant. The result has only the fields that hooks use."""
+    spec = parse(watched.spec)
+    result_content_type, result = watched.result or (None, None)
+    return TaskInfo(
+        to_text(spec.id), spec.type, spec.queue, watched.state, spec.priority,
+        reason=watched.reason, payload=spec.payload, content_type=spec.content_type, result=result,
+        result_content_type=result_content_type, error=None if watched.error is None else tuple(watched.error),
+    )  # fmt: skip
 
 
 def _encode_template(name: str, options: Mapping[str, Any]) -> bytes:

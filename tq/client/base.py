@@ -182,6 +182,16 @@ class ClientBase(Unpicklable):
         """
         return self._core.last_index
 
+    def _observe_index(self, index: int) -> bool:
+        """Raise ``last_index`` to an index from another connection. Return False before the first connection.
+
+        Until then, the client could not detect that a restore has made the index meaningless.
+        """
+        if self._core.cluster_id is None:
+            return False
+        self._core.observe_index(index)
+        return True
+
     @property
     def cluster_id(self) -> str | None:
         """The ID of the cluster that this client last connected to, or None before the first connection."""

@@ -165,6 +165,8 @@ class Feature(enum.StrEnum):
     LIMITS = " limits"  # Tasks may have named limits.
     MANIFEST = " manifest"  # The worker has a manifest, which a heartbeat reply may ask for.
     NO_HOOKS = " no-hooks"  # The worker could declare completion hooks, but its code has none.
+    RECALL = " recall"  # The worker obeys RECALL, so it may prefetch tasks that have named limits or an order key.
+    WATCHED = " watched"  # The grant of a completion hook may include the watched task.
 
 
 FEATURES: Final = frozenset(Feature)

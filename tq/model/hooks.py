@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypedDict
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypedDict
 from uuid import UUID
 
 from tq import limits
@@ -20,6 +21,7 @@ _TEMPLATE_FIELDS: Final = frozenset(
     {"type", "queue", "priority", "delay_ms", "timeout_ms", "deadline_ms", "retry", "tags", "headers", "result_ttl_ms", "undo_after_ms"}
 )  # fmt: skip
 _EMPTY_SPEC: Final = Spec(bytes(limits.ID_BYTES), "", b"")
+_parse_template: Final = lru_cache(maxsize=64)(parse)
 
 
 class HookDeclaration(NamedTuple):
@@ -36,6 +38,22 @@ class HookDeclaration(NamedTuple):
     queues: list[str]
     states: list[str]
     template: bytes
+
+
+class WatchedTask(NamedTuple):
+    """The finished task for which a completion hook runs, as the hook's grant includes it. It has no dependencies."""
+
+    log_index: int  # The entry after which the task was read.
+    spec: bytes
+    state: str
+    reason: str | None
+    result: list[Any] | None  # The content type and the bytes.
+    error: list[str] | None  # None if the task has completed.
+
+    @property
+    def size_bytes(self) -> int:
+        parts = [self.spec, *(self.result or ()), *map(str.encode, self.error or ())]
+        return sum(map(len, parts))
 
 
 class HookView(TypedDict):
@@ -76,7 +94,7 @@ def build_hook(template: bytes, id: bytes, watched_id: bytes) -> Spec:
     """Return the hook task for a watched task. All hooks of that task share an order key, so they never overlap."""
     watched = str(UUID(bytes=watched_id))
     payload = f'{{"{_ID_FIELD}":"{watched}"}}'.encode()
-    spec = parse(template)
+    spec = _parse_template(template)
     headers = tuple(sorted({**dict(spec.headers), HOOK_HEADER: watched}.items()))
     return spec._replace(
         id=id, payload=payload, content_type="application/json", headers=headers, order_key=_ORDER_KEY_PREFIX + watched

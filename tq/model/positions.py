@@ -22,6 +22,8 @@ GRANT_LIMITS: Final = 10
 """See ``named_limits.GrantedLimits``. The earlier optional fields are None if the task does not need them."""
 GRANT_BATCH: Final = 11
 """The fence of the first item of the task's batch. A batch of one item does not have this field."""
+GRANT_WATCHED: Final = 12
+"""An encoded ``hooks.WatchedTask``, which the leader adds."""
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0

@@ -423,20 +423,26 @@ limit_uses = array(row(limit_name, limit_key, integer(0, limits.LIMIT_UNITS_MAX)
 """The named limits of a task or step, each as ``[name, key, cost]``."""
 
 
+_watched_task = row(
+    integer(), byte_string(limits.SPEC_BYTES_MAX), text(64), nullable(text(64)),
+    nullable(row(text(limits.CONTENT_TYPE_CHARS_MAX), byte_string(limits.RESULT_BYTES_MAX))),
+    nullable(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))),
+)  # fmt: skip
 grant = row(
     byte_string(limits.SPEC_BYTES_MAX), integer(), integer(), integer(), integer(), nullable(integer()), nullable(integer()),
     nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
     nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
     nullable(row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1)),
-    nullable(row(limit_uses, limit_uses)), integer(), optional=5,
+    nullable(row(limit_uses, limit_uses)), nullable(integer()), _watched_task, optional=6,
 )  # fmt: skip
 
 
 def grants(field: str) -> Check:
     """Return the validator for an array of grants. A grant assigns one task to a worker.
 
-    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Five optional items can follow:
-    a checkpoint, the results of the task's dependencies, its step history, its named limits, and its batch.
+    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Six optional items can follow:
+    a checkpoint, the results of the task's dependencies, its step history, its named limits, its batch, and the task
+    that a hook watches.
 
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
     deadline. ``check_row`` validates all other grants and produces the errors.

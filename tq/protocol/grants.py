@@ -26,6 +26,7 @@ class GrantRow(NamedTuple):
     step_log: list[Any] | None = None  # A `StepLogPage`, if the task has a step history.
     limits: list[Any] | None = None  # A `GrantedLimits`, if the task has named limits.
     batch: int | None = None  # The fence of the batch's first item, if the task shares a batch with others.
+    watched: list[Any] | None = None  # A `model.hooks.WatchedTask`, if the task is a completion hook.
 
 
 class InputsPage(NamedTuple):

@@ -41,7 +41,15 @@ from tq.statemachine.durable import children, pause, promises, run_again, signal
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.hooks import declarations
 from tq.statemachine.hooks.hook_index import HookIndex
-from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_limits, step_requests, wake_lanes
+from tq.statemachine.limits import (
+    fair_lines,
+    key_limits,
+    limit_changes,
+    prefetch,
+    queue_limits,
+    step_requests,
+    wake_lanes,
+)
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_capacity import QueueLimits
@@ -263,6 +271,7 @@ class StateMachine:
         if self._named_limits.lanes.by_number or self._named_limits.requests_by_group:
             wake_lanes.finish_entry(ctx)
         if ctx.key_limits:
+            prefetch.recall_closed(ctx)
             key_limits.flush(ctx)
         self.settings = ctx.settings
         self.cron_changes += ctx.crons_changed
@@ -282,6 +291,8 @@ class StateMachine:
             ctx.values_changed,
             ctx.changed_limits,
             ctx.tasks_with_new_values,
+            ctx.prefetched_limits,
+            ctx.recalled_limits,
         )
 
 

@@ -62,11 +62,13 @@ class ApplyContext:
         "new_tombstones",
         "newly_ready",
         "ordinal",
+        "prefetched_limits",
         "queue_limits",
         "queue_settings",
         "queues",
         "read_bytes",
         "ready_index",
+        "recalled_limits",
         "referrer_cache",
         "released",
         "sessions",
@@ -148,6 +150,8 @@ class ApplyContext:
         self.sessions_ended: list[bytes] = []
         self.api_keys_changed: list[str] = []
         self.changed_limits: list[bytes] = []
+        self.prefetched_limits: dict[bytes, set[bytes]] = {}
+        self.recalled_limits: list[bytes] = []
         self.tasks_with_new_values: list[bytes] = []
         # The keys that changed in the key-value store.
         self.values_changed: list[str] = []

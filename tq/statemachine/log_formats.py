@@ -82,6 +82,8 @@ ACCUMULATED_LIMITS_FORMAT: Final = 7
 """A task can have the limits of several versions of its code, even if one version could not have them all."""
 PAID_QUOTAS_FORMAT: Final = 7
 """A task records the quotas that it has paid, and does not always pay them again."""
+LIMITED_PREFETCH_FORMAT: Final = 7
+"""Tasks with named limits or an order key can be prefetched, and are refunded if they are cancelled unstarted."""
 RESUME_WAKES_FORMAT: Final = 7
 """Resuming a limit wakes the calls that paused it."""
 FORMER_HOOKS_FORMAT: Final = 7

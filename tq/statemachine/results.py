@@ -80,6 +80,8 @@ class ApplyResult:
         values_changed: The keys of the notes that were written.
         changed_limits: The IDs of the named limits that have open requests and may have opened.
         tasks_with_new_values: The IDs of the tasks whose stored values were written.
+        prefetched_limits: For each session, the IDs of the named limits and keys of the tasks that it has prefetched.
+        recalled_limits: The IDs of the named limits and keys whose prefetched tasks must no longer start.
     """
 
     index: int
@@ -96,6 +98,8 @@ class ApplyResult:
     values_changed: Sequence[str] = ()
     changed_limits: Sequence[bytes] = ()
     tasks_with_new_values: Sequence[bytes] = ()
+    prefetched_limits: dict[bytes, set[bytes]] = attrs.Factory(dict)
+    recalled_limits: Sequence[bytes] = ()
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:

@@ -250,6 +250,8 @@ class WorkerCore:
         elif isinstance(message, m.CancelRunning):
             if message.session == self.session:
                 self.attempts.cancel(message.tasks, self.settings.lets_finish)
+        elif isinstance(message, m.Recall):
+            self.claimer.recall_limited()
         elif isinstance(message, m.RegisterReply):
             self._on_register_reply(message)
         elif isinstance(message, m.ErrorReply):

@@ -29,6 +29,7 @@ SPECIAL_COMMANDS = {
 """The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
 CHECKED_CASES = (
     "rate", "quota", "concurrency", "step", "prepaid", "correction", "pause", "batched result", "halving", "hook",
+    "prefetched",
     "fenced value", "repeated record", "value read", "filled",
 )  # fmt: skip
 

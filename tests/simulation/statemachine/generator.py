@@ -46,9 +46,9 @@ PASSED_RECORD = 6
 UNIQUE_KEYS = ["u", "u", "v"]
 ID_TIME_BYTES = 6
 LIMITS = {
-    "calls": ("rate", ["2/s", "30/m", "1/s burst 3"]),
-    "daily": ("quota", ["3/10s", "5/20s"]),
-    "slots": ("concurrency", ["1", "2"]),
+    "calls": ("rate", ["2/s", "30/m", "1/s burst 3", "1/s burst 21"]),
+    "daily": ("quota", ["3/10s", "5/20s", "30/20s"]),
+    "slots": ("concurrency", ["1", "2", "6"]),
 }
 LIMIT_NAMES = [*LIMITS, "undeclared"]
 LIMIT_KEYS = [None, None, "x", "y"]

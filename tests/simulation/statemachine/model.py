@@ -759,11 +759,13 @@ class Model:
                 tasks = list(filter(None, [self._next_task(session, queues)]))
             else:
                 tasks = self.choices.next_tasks(session, queues, len(granted), has_slot=count < slots)
-            if not tasks or (count >= slots and not self.is_prefetchable(tasks[0])):
+            if not tasks or (count >= slots and not self.is_prefetchable(tasks[0], session)):
                 self.fairness.grants_while_overdue = passed
                 break
             for task in tasks:
                 self._start(task, command.session)
+                if count >= slots:
+                    self.named_limits.mark_prefetched(task)
                 granted.append((task.spec.id, task.fence))
         if granted:  # An empty claim's sequence number can be reused.
             session.seq, session.granted = command.seq, granted
@@ -794,8 +796,11 @@ class Model:
             ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.position), default=None
         )
 
-    def is_prefetchable(self, task: Task) -> bool:
-        is_limited = task.spec.order_key is not None or keys_of(task.spec) or task.limits is not None
+    def is_prefetchable(self, task: Task, session: Session) -> bool:
+        if Feature.RECALL in session.types:
+            is_limited = keys_of(task.spec) or not self.named_limits.may_prefetch(task)
+        else:
+            is_limited = task.spec.order_key is not None or keys_of(task.spec) or task.limits is not None
         return (
             has_prefetchable_options(task)
             and not is_limited
@@ -988,7 +993,7 @@ class Model:
 
     def release(self, task: Task, what: str = "released", *, keeps_position: bool = False) -> None:
         """Release a task without counting the attempt."""
-        if keeps_position and not task.cancelling:
+        if keeps_position:
             self.named_limits.refund(task)
         else:
             self.named_limits.interrupt(task)

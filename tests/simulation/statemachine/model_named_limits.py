@@ -43,6 +43,7 @@ LimitId = tuple[str, str | None]  # (name, key)
 class Charge:
     uses: Uses
     time: int | None  # None for an open request
+    is_prefetched: bool = False
 
 
 @dataclass
@@ -127,7 +128,30 @@ class NamedLimits:
         account, value = self.account(id), self.value(id)
         if value.kind is LimitKind.QUOTA:
             return account.debt if account.time // value.per_ms == time // value.per_ms else Fraction(0)
-        return max(Fraction(0), account.debt - earned(value, time - account.time))
+        held = min(Fraction(self.prefetched(id)), burst(value) / 5)
+        return max(held, account.debt - earned(value, time - account.time))
+
+    def prefetched(self, id: LimitId) -> int:
+        charges = [charge for one in self._tasks() for charge in one.limits.charges.values() if charge.is_prefetched]
+        return sum(use.cost for charge in charges for use in charge.uses if use[:2] == id)
+
+    def may_prefetch(self, task: Task) -> bool:
+        return not waits_for_step(task) and all(self._is_ample(use[:2], use.cost) for use in needs_of(task))
+
+    def _is_ample(self, id: LimitId, cost: int) -> bool:
+        value, now, units = self.value(id), self.model.time, self.billable(id, cost)
+        if value is None or self.is_retired(id):
+            return True
+        if value.kind is LimitKind.CONCURRENCY:
+            return 2 * (self.running(id) + 1) <= value.units
+        if value.kind is LimitKind.QUOTA and (now + 1_000) // value.per_ms != now // value.per_ms:
+            return False
+        total = burst(value) if value.kind is LimitKind.RATE else value.units
+        return total - self.debt(id, now) - units >= 4 * (self.prefetched(id) + units)
+
+    def mark_prefetched(self, task: Task) -> None:
+        if task.limits is not None and TASK_CHARGE in task.limits.charges:
+            task.limits.charges[TASK_CHARGE].is_prefetched = True
 
     def is_open(self, id: LimitId, time: int) -> bool:
         value = self.value(id)
@@ -210,7 +234,12 @@ class NamedLimits:
 
     def _end(self, task: Task, number: int, used: dict[str, int] | None) -> None:
         """End a charge or request. ``used`` replaces estimates, and None refunds everything."""
-        charge, now = task.limits.charges.pop(number), self.model.time
+        charge, now = task.limits.charges[number], self.model.time
+        for name, key, units in charge.uses if charge.is_prefetched else ():  # A rate pays it off only from now on.
+            account, value = self.account((name, key)), self.value((name, key))
+            if units and value is not None and value.kind is LimitKind.RATE:
+                account.debt, account.time = self.debt((name, key), now), now
+        del task.limits.charges[number]
         for name, key, units in charge.uses if charge.time is not None else ():
             self.changed_at[name] = now
             value = self.value((name, key))

@@ -33,8 +33,8 @@ from tq.store.tables import Table
 
 SEEDS = range(500 if os.environ.get("TQ_LONG") else 2)
 VALUES = {
-    "r": ("rate", ["5/s", "30/m", "2/s burst 3"]),
-    "q": ("quota", ["3/s", "5/10s"]),
+    "r": ("rate", ["5/s", "30/m", "2/s burst 3", "5/s burst 31"]),
+    "q": ("quota", ["3/s", "5/10s", "40/10s"]),
     "c": ("concurrency", ["1", "2"]),
     "d": ("concurrency", ["1", "2"]),
 }
@@ -78,8 +78,12 @@ class Nodes(ReplicaPair):
 
     def check_limits(self):
         running, waiting, pending, gates = Counter(), Counter(), Counter(), self.machine.gates()
+        prefetched = Counter()
         for task in self.tasks():
             charges = read_charges(self.txn, task.id).values()
+            prefetched.update(
+                {limit_id(*use[:2]): use.cost for one in charges if one.is_prefetched for use in one.uses}
+            )
             assert not charges or task.state is State.RUNNING
             needs = [use for charge in charges if charge.charged_ms is None for use in charge.uses]
             running.update(limit_id(*use[:2]) for one in charges if one.charged_ms is not None for use in one.uses)
@@ -95,6 +99,7 @@ class Nodes(ReplicaPair):
             for key in KEYS:
                 limit = gates.limit(limit_id(name, key))
                 assert (limit.running, limit.waiting) == (running[limit.id], waiting[limit.id])
+                assert limit.prefetched == prefetched[limit.id]
                 assert name not in "cd" or limit.running <= SLOTS_MAX
 
     def check(self):
@@ -129,7 +134,8 @@ class Generator:
 
     def claim(self, max_n):
         self.count += 1
-        return c.Claim(self.random.choice(SESSIONS), self.count, self.random.choice([[], ["a"], ["b"]]), max_n)
+        pick = self.random.choice
+        return c.ClaimAhead(pick(SESSIONS), self.count, pick([[], ["a"], ["b"]]), max_n, pick([0, 1, max_n, max_n]))
 
     def spec(self):
         pick = self.random.choice

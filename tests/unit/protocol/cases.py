@@ -731,6 +731,7 @@ CASES: list[tuple[Message, str]] = [
         m.Nodes(["broker4:7379", "10.0.0.5:7379"], True),
         "0000001f 43 82826c62726f6b6572343a373337396d31302e302e302e353a37333739f5",
     ),
+    (m.Recall(SESSION), "00000013 45 8150aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"),
     (
         m.CancelRunning(SESSION, [[ID, 45056, 10000]]),
         "0000002c 41 8250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818350000102030405060708090a0b0c0d0e0f19b000192710",

@@ -68,7 +68,7 @@ def test_worker_registers_its_types_and_claims_all_slots() -> None:
     rig.connect()
     request = rig.register()
     assert (request.types, request.queues, request.name, request.info) == (
-        ["c", "p", "t", *[feature for feature in Feature if feature is not Feature.MANIFEST]],  # It has no app.
+        ["c", "p", "t", *[feature for feature in Feature if feature not in (Feature.MANIFEST, Feature.WATCHED)]],
         ["default"],
         "w",
         {"pid": 1},

@@ -53,10 +53,12 @@ from tq.broker.leader.batch_waits import BatchWaits
 from tq.broker.leader.lease_holders import LeaseHolders
 from tq.broker.leader.long_poll import ParkedClaim, ParkedClaims, QueueAndType
 from tq.broker.leader.upcoming_tasks import UpcomingTasks
+from tq.broker.leader.watched_tasks import attach_watched
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.leader_check import ConfirmLeader
 from tq.errors import InvalidRequest, TqError
-from tq.model.enums import FEATURES
+from tq.model.enums import FEATURES, RELEASE, UNSTARTED, Feature
+from tq.model.positions import GRANT_FENCE
 from tq.protocol.grants import decode_grants
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import Claim, ClaimAhead
@@ -277,12 +279,14 @@ class ClaimManager:
             self._unpark(request)
             request.requester.send_error(request.rid, error)
 
-    def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
+    def release_undelivered(self, session: bytes, grants: list[Any], *, is_unsent: bool = False) -> None:
         """Return tasks to their queues, because the reply that would have leased them to a worker was never sent.
 
         A worker that misses a reply reconnects and repeats its request (claim) with the same sequence number. That
         request receives the same tasks. If such a repeat is already in progress, the leases must stay valid, so nothing
         is released.
+
+        ``is_unsent`` means that no reply has ever contained these grants, so their named limits can be refunded.
         """
         seq = self._last_seq(session)
         is_repeated = any(
@@ -290,8 +294,10 @@ class ClaimManager:
             for request in self._proposed.get(session, ())
         )
         if not is_repeated:
-            leases = [(queries.id_of_spec(grant.spec), grant.fence) for grant in decode_grants(grants)]
-            self._lease_holders.release(session, leases)
+            rows = decode_grants(grants)
+            leases = [(queries.id_of_spec(grant.spec), grant.fence) for grant in rows]
+            is_refunded = is_unsent and any(grant.limits for grant in rows)
+            self._lease_holders.release(session, leases, UNSTARTED if is_refunded else RELEASE)
 
     def __len__(self) -> int:
         """Return the number of claims that are waiting for a task."""
@@ -397,9 +403,11 @@ class ClaimManager:
         its time is up, its connection has closed, a newer claim has replaced it, or the broker is stopping.
         """
         self._untrack_proposal(request)
-        if request.is_abandoned:  # The worker gave the claim up and already has its reply, so release any grants.
+        if request.is_abandoned or request.requester.is_closed:  # No reply can deliver the grants.
             if isinstance(result, list) and result:
-                self.release_undelivered(request.claim.session, result)
+                # A fence contains the index of its entry. The grants of an earlier entry may have been delivered.
+                is_new = result[0][GRANT_FENCE] // limits.FENCE_ORDINALS == index
+                self.release_undelivered(request.claim.session, result, is_unsent=is_new)
             return
         if isinstance(result, TqError):
             request.requester.send_error(request.rid, result)
@@ -413,7 +421,7 @@ class ClaimManager:
 
     def _should_wait_again(self, request: ParkedClaim) -> bool:
         """Return whether a worker's claim that was granted no tasks should go back to waiting for some."""
-        if self._is_stopped or request.requester.is_closed:
+        if self._is_stopped:
             return False
         session = request.claim.session
         if session in self._parked:  # A newer claim of the same session has replaced this one.
@@ -476,6 +484,8 @@ class ClaimManager:
             if request.with_waits:
                 waits_ms = queries.queue_waits_ms(self._applier.txn, grants)
             grants = queries.attach_inputs(self._applier.txn, grants)
+            if Feature.WATCHED in request.features:
+                grants = attach_watched(self._applier.txn, self._applier.machine, request.requester.principal, grants)
             self.wait_times.observe((self._clock.monotonic_ms() - request.started_ms) / 1000)
         request.requester.send_grants(request.rid, index, request.claim.session, grants, waits_ms)
 

@@ -221,6 +221,9 @@ class Leadership:
             leases.add_leases(*leased_batch)
         if applied.released:
             leases.remove_leases(applied.released)
+        # A recall precedes the responses, so that the call that paused a limit is not followed by a prefetched one.
+        if applied.prefetched_limits or applied.recalled_limits:
+            self.lease_holders.push_recalls(applied)
 
     def notify_workers(self, applied: ApplyResult) -> None:
         """Act on an applied log entry after its responses were sent.

@@ -1,6 +1,7 @@
-"""Maps worker sessions to their connections, to push cancellations and to release undelivered grants.
+"""Maps worker sessions to their connections, to push cancellations and recalls, and to release undelivered grants.
 
-Both are only optimizations. Every heartbeat reply repeats pending cancellations, and an undelivered lease expires.
+Each has a fallback. Every heartbeat reply repeats pending cancellations, a worker holds a prefetched task only briefly,
+and an undelivered lease expires.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from tq.broker.core.request_limits import ITEM_BYTES
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import Router
 from tq.broker.leader.leases import LeaseTable
+from tq.broker.leader.recalls import RecallIndex
 from tq.errors import Backpressure, NotLeader
 from tq.model.enums import RELEASE
 from tq.protocol import messages as m
 from tq.statemachine import commands
+from tq.statemachine.results import ApplyResult
 
 
 class LeaseHolders:
@@ -28,6 +31,7 @@ class LeaseHolders:
         # The router reports whether this node is serving as the leader.
         self._router = router
         self._connections: dict[bytes, Requester] = {}  # The connection of each session's latest claim.
+        self._recalls = RecallIndex()
 
     def set_connection(self, session: bytes, requester: Requester) -> None:
         """Record the connection on which a session sends its claims."""
@@ -50,7 +54,13 @@ class LeaseHolders:
             if requester is not None:
                 requester.send(m.CancelRunning(session, [[id, fence, grace_ms]]))
 
-    def release(self, session: bytes, held: list[tuple[bytes, int]]) -> None:
+    def push_recalls(self, applied: ApplyResult) -> None:
+        """Ask workers to return their prefetched tasks, if this entry has closed or changed one of their limits."""
+        for session in self._recalls.update(applied):
+            if (requester := self._connections.get(session)) is not None:
+                requester.send(m.Recall(session))
+
+    def release(self, session: bytes, held: list[tuple[bytes, int]], outcome: int = RELEASE) -> None:
         """Return tasks that were leased to a worker, but never started, to their queues. No attempt or crash is
         counted.
 
@@ -61,7 +71,7 @@ class LeaseHolders:
             return
         try:
             self._propose(
-                release_command(session, held), len(held), len(held) * ITEM_BYTES, lambda _result, _index: None
+                release_command(session, held, outcome), len(held), len(held) * ITEM_BYTES, lambda _result, _index: None
             )  # fmt: skip
         except (NotLeader, Backpressure):
             return
@@ -72,7 +82,7 @@ class LeaseHolders:
             del self._connections[session]
 
 
-def release_command(session: bytes, held: Iterable[Sequence[Any]]) -> commands.Report:
+def release_command(session: bytes, held: Iterable[Sequence[Any]], outcome: int = RELEASE) -> commands.Report:
     """Build the command that releases a session's ``(id, fence)`` leases without counting an attempt or a crash."""
     # The last argument seeds the jitter of retry backoffs, which a release does not need.
-    return commands.Report(session, [[id, fence, RELEASE, None] for id, fence in held], 0)
+    return commands.Report(session, [[id, fence, outcome, None] for id, fence in held], 0)

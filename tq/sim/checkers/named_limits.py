@@ -1,7 +1,7 @@
 """Checks named limits by keeping separate accounts from the commands and responses in the committed log.
 
     exceeded    Nothing starts while its limit is paused, has no free slot, has used its quota, or is ahead of its rate
-                by more than its burst in any interval.
+                by more than its burst in any interval. A prefetched task may start at any time until its charge ends.
     slot        After each entry, a limit counts exactly the charges that are neither settled nor ended with a lease.
     charged     A grant lists its task's limits, and the log has a charge for every step that a worker was granted.
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -51,6 +51,13 @@ ChargeId = tuple[bytes, int, int]
 class _Charge:
     uses: Sequence[LimitUse]
     time_ms: int
+    is_prefetched: bool
+
+
+class _Booking(NamedTuple):
+    time_ms: int
+    units: int  # Negative for a refund.
+    waiting: int  # The units of the tasks that were prefetched earlier, and could still start.
 
 
 class NamedLimitChecker:
@@ -65,7 +72,7 @@ class NamedLimitChecker:
         self._values = values
         self._overrides: dict[LimitKey, LimitValue] = {}
         self._paused_until_ms: Counter[LimitKey] = Counter()
-        self._bookings: defaultdict[LimitKey, list[tuple[int, int]]] = defaultdict(list)  # (time, units or refund)
+        self._bookings: defaultdict[LimitKey, list[_Booking]] = defaultdict(list)
         self._charges: dict[ChargeId, _Charge] = {}
         self._charged: set[ChargeId] = set()  # Including those that have ended
         self._requests: dict[ChargeId, Sequence[LimitUse]] = {}  # The leader may omit the uses when it asks again.
@@ -110,7 +117,7 @@ class NamedLimitChecker:
     def _follow(self, command: c.Command | TqError, response: Any) -> Iterator[Violation]:
         match command:
             case c.Claim():
-                yield from self._claim(response)
+                yield from self._claim(response, command.slots if isinstance(command, c.ClaimAhead) else command.max_n)
             case c.LimitsAcquire():
                 yield from self._acquire(command, response)
             case c.LimitsSettle():
@@ -125,8 +132,8 @@ class NamedLimitChecker:
             case c.LimitChange():
                 self._change(command)
 
-    def _claim(self, rows: list[Any]) -> Iterator[Violation]:
-        for grant in decode_grants(rows):
+    def _claim(self, rows: list[Any], slots: int) -> Iterator[Violation]:
+        for position, grant in enumerate(decode_grants(rows)):
             spec, (own, prepaid) = parse(grant.spec), GrantedLimits.from_wire(grant.limits or ())
             if not set(spec.limits) <= set(own):
                 yield Violation("charged", spec.id.hex(), f"the grant has {own} instead of {spec.limits}")
@@ -135,9 +142,10 @@ class NamedLimitChecker:
             needed = [use for use in own if use.name not in [step_use.name for step_use in prepaid]]
             if grant.fence in self._resumed_fences:
                 needed = [use for use in needed if self._values[use.name].kind is LimitKind.CONCURRENCY]
-            yield from self._start((spec.id, grant.fence, TASK_CHARGE), needed)
+            yield from self._start((spec.id, grant.fence, TASK_CHARGE), needed, is_prefetched=position >= slots)
             yield from self._start((spec.id, grant.fence, PREPAID_CHARGE), prepaid)
             self.seen["prepaid"] += bool(prepaid)
+            self.seen["prefetched"] += position >= slots
 
     def _acquire(self, command: c.LimitsAcquire, outcome: int) -> Iterator[Violation]:
         id = (command.id, command.fence, command.number)
@@ -146,13 +154,13 @@ class NamedLimitChecker:
             self.seen["step"] += 1
             yield from self._start(id, self._requests[id])
 
-    def _start(self, id: ChargeId, uses: Sequence[LimitUse]) -> Iterator[Violation]:
+    def _start(self, id: ChargeId, uses: Sequence[LimitUse], *, is_prefetched: bool = False) -> Iterator[Violation]:
         for name, key, cost in uses:
             self.seen[self._values[name].kind] += 1
             if (obstacle := self._find_obstacle((name, key))) is not None:
                 yield Violation("exceeded", id[0].hex(), f"fence {id[1]} used {name}, key {key}, which {obstacle}")
             self._book((name, key), cost)
-        self._charges[id] = _Charge(uses, self._now_ms)
+        self._charges[id] = _Charge(uses, self._now_ms, is_prefetched)
         self._charged.add(id)
 
     def _find_obstacle(self, key: LimitKey) -> str | None:
@@ -164,12 +172,14 @@ class NamedLimitChecker:
             held = sum(id[:2] not in self._ending for id in self._holders(key))
             return f"has {held} of {value} slots in use" if held >= value.units else None
         if value.kind is LimitKind.QUOTA:
-            used = sum(units for at_ms, units in self._bookings[key] if at_ms // value.per_ms == now_ms // value.per_ms)
+            used = sum(
+                units for at_ms, units, _ in self._bookings[key] if at_ms // value.per_ms == now_ms // value.per_ms
+            )
             return f"has used {used} of {value}" if used >= value.units else None
         used = 0
-        for since_ms, units in reversed(self._bookings[key]):
+        for since_ms, units, waiting in reversed(self._bookings[key]):
             used += units
-            if used > value.burst - 1 + Fraction((now_ms - since_ms) * value.units, value.per_ms):
+            if used + waiting > value.burst - 1 + Fraction((now_ms - since_ms) * value.units, value.per_ms):
                 return f"has used {used} units of {value} in {now_ms - since_ms} ms"
         return None
 
@@ -177,7 +187,9 @@ class NamedLimitChecker:
         return [id for id, charge in self._charges.items() if key in [(use.name, use.key) for use in charge.uses]]
 
     def _book(self, key: LimitKey, units: int) -> None:
-        self._bookings[key].append((self._now_ms, units))
+        prefetched = [one for id, one in self._charges.items() if one.is_prefetched and id[:2] not in self._ending]
+        waiting = sum(use.cost for charge in prefetched for use in charge.uses if (use.name, use.key) == key)
+        self._bookings[key].append(_Booking(self._now_ms, units, waiting))
 
     def _settle(self, item: Settlement, delay_ms: int) -> None:
         if item.pause is not None and delay_ms:  # A stale lease gets no delay, and pauses nothing.

@@ -30,6 +30,7 @@ TYPE: Final = "metered"
 QUEUES: Final = ("paid", "free")
 LIMITS: Final = {
     "tokens": parse_value("rate", "20/s burst 4"),
+    "units": parse_value("rate", "5/s burst 16"),  # Its burst is large enough for prefetching.
     "budget": parse_value("quota", "6/s"),
     "tenant": parse_value("concurrency", 2),  # Tasks use it with a key.
     "calls": parse_value("concurrency", 1),  # Only steps use it.
@@ -67,6 +68,9 @@ class LimitedSubmitter(Actor):
         below = self.random.below
         tenant = TENANTS[below(len(TENANTS))]
         uses = (LimitUse("budget"), LimitUse("tenant", tenant), LimitUse("tokens", None, 1 + below(COST_MAX)))
+        if self.chance(40):  # A short timeout or a scarce limit would prevent prefetching.
+            ample = (LimitUse("units", tenant if self.chance(30) else None, 1 + below(2)),)
+            return Spec(self.random.bytes(16), TYPE, b"", QUEUES[0], 200, timeout_ms=10_000, limits=ample)
         return Spec(
             self.random.bytes(16), TYPE, b"", QUEUES[below(len(QUEUES))], 100 + 50 * below(2), retry=Retry(3, 100),
             timeout_ms=2_000 if self.chance(50) or self.workload.is_old_format else None, fair_key=tenant if self.chance(30) else None,
@@ -105,6 +109,9 @@ class LimitedWorker(SessionWorker[_Run]):
                 manifest=_build_manifest(self.random.below(VERSIONS), publishes_options=not self.workload.is_old_format)
             )
         super().act()
+
+    def choose_free_slots(self) -> int | None:
+        return self.random.below(2) if self.chance(70) else None
 
     def on_grants(self, grants: list[GrantRow]) -> None:
         for grant in grants:

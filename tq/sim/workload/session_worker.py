@@ -67,6 +67,10 @@ class SessionWorker(Actor, Generic[_Run]):
         """Add a run with its first request for each grant of one claim."""
         raise NotImplementedError
 
+    def choose_free_slots(self) -> int | None:
+        """Return how many tasks of the next claim are not prefetched, or None for all."""
+        return None
+
     def report(self, run: _Run, outcome: Outcome, body: Any) -> None:
         """Make the outcome a run's last request."""
 
@@ -95,7 +99,8 @@ class SessionWorker(Actor, Generic[_Run]):
             self.request(self._check_session, m.Heartbeat, self.session, leases)
         if not self._is_claiming and len(self.runs) < self._slots:
             self._is_claiming = True
-            self.request(self._on_claim, m.ClaimTask, self.session, self._claim_number, [], self._slots, CLAIM_WAIT_MS)
+            fields = [self.session, self._claim_number, [], self._slots, CLAIM_WAIT_MS, self.choose_free_slots()]
+            self.request(self._on_claim, m.ClaimTask, *fields)
         for run in [run for run in self.runs.values() if not run.is_in_flight]:
             self._send(run)
 

@@ -37,7 +37,7 @@ from tq.statemachine.batches.batch_claim import BatchClaim
 from tq.statemachine.batches.gather import Batch
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.durable import step_log
-from tq.statemachine.limits import fairness, key_limits, queue_limits
+from tq.statemachine.limits import fairness, key_limits, prefetch, queue_limits
 from tq.statemachine.limits.claimable import ClaimableLanes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import FRONT_BYTES, FRONT_PARTS, HEADER_CLASS, RECORD_VERSION, Event, HeaderClass, Task
@@ -363,7 +363,7 @@ def _grant_rows(
         slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
-        Whether any of the tasks had a key limit.
+        Whether a limit may have changed READY, and the claim can continue.
     """
     txn = ctx.txn
     ctx.first_ready_change = _LAST_POSITION
@@ -371,7 +371,7 @@ def _grant_rows(
     ids = [id for _, id in ready_rows]
     headers = txn.get_many(Table.TASKS, ids)
     if len(ids) > slots:
-        ids = _limit_prefetch(ids, headers, slots)
+        ids = _limit_prefetch(ids, headers, slots, may_be_limited=prefetch.is_supported(ctx, session))
     if not ids:
         return False
     ids = _limit_bytes(ids, headers, response)
@@ -410,6 +410,9 @@ def _grant_rows(
                     is_admitted = key_limits.admit_or_block(ctx, id, task.limits, *key_parts)
                 if not is_admitted:
                     ids = ids[:index]
+                    break
+                if index >= slots and task.named is not None and not prefetch.admit(ctx, session, task.named):
+                    ids, is_limited = ids[:index], False
                     break
             to_running(ctx, task, session_id, session.name, fence)
             grants.append(_build_grant(ctx, task, specs[id]))
@@ -525,7 +528,7 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
     return key[keys.READY_KEY_LANE], key[keys.READY_KEY_POSITION]
 
 
-def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
+def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int, *, may_be_limited: bool) -> list[bytes]:
     """Return the leading task IDs that may be sent to a worker with ``slots`` free slots.
 
     Tasks beyond the free slots are prefetched, which means that they wait at the worker before they start. Some tasks
@@ -533,7 +536,7 @@ def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -
     task that would have to wait.
     """
     for index, id in enumerate(ids[slots:], slots):
-        if not t.is_prefetchable(headers[id]):
+        if not t.is_prefetchable(headers[id], may_be_limited=may_be_limited):
             return ids[:index]
     return ids
 

@@ -36,6 +36,7 @@ from tq.statemachine.commands import Report
 from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import adoption, charges, key_limits, queue_limits, step_requests, task_limits
+from tq.statemachine.log_formats import LIMITED_PREFETCH_FORMAT
 from tq.statemachine.tasks import retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import queue_child_cancellations
@@ -423,6 +424,8 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None, *, delay_ms:
     if not confirms_cancel:
         emit(ctx, EventKind.RELEASED, task)
     if task.is_cancelling:
+        if outcome is Outcome.UNSTARTED and task.named is not None and ctx.state_format >= LIMITED_PREFETCH_FORMAT:
+            charges.end_lease(ctx, task.id, is_refunded=True)
         to_final(ctx, task, Event.RELEASE, State.CANCELLED)
     else:
         # The attempt does not count, so its start must not count toward the queue's or the key's rate limit either.

@@ -34,7 +34,9 @@ def count_waiting(ctx: ApplyContext, uses: Iterable[LimitUse], count: int, *, is
                 limit.requests += count
 
 
-def take(ctx: ApplyContext, uses: Iterable[LimitUse], group: bytes) -> tuple[LimitUse, ...]:
+def take(
+    ctx: ApplyContext, uses: Iterable[LimitUse], group: bytes, *, is_prefetched: bool = False
+) -> tuple[LimitUse, ...]:
     """Charge one start, and return the uses with the units that were taken.
 
     The caller must then call ``key_limits.reevaluate_heads`` for the keyed limits, which may have closed.
@@ -44,6 +46,8 @@ def take(ctx: ApplyContext, uses: Iterable[LimitUse], group: bytes) -> tuple[Lim
         limit, whole = load(ctx, name, key), load(ctx, name)
         units = limit.billable(cost)
         limit.take(ctx.time_ms, units)
+        if is_prefetched:
+            limit.prefetched += units
         limit.running += 1
         limit.last_turn, limit.last_cost = group, units
         whole.add_to_totals(units)
@@ -74,6 +78,8 @@ def end(ctx: ApplyContext, id: bytes, number: int, charge: Charge, used: Mapping
     for name, key, units in charge.uses:
         limit, whole = load(ctx, name, key), load(ctx, name)
         opened_at_ms = limit.opens_at_ms
+        if charge.is_prefetched and units:
+            limit.end_prefetch(now_ms, units)
         if used is None or name in used:
             difference = (0 if used is None else limit.billable(used[name])) - units
             if limit.correct(now_ms, difference, charge.charged_ms):

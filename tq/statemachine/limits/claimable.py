@@ -53,7 +53,7 @@ class ClaimableLanes:
         assert task.named is not None
         assert task.limits is not None
         lane = ctx.named_limits.lanes.by_number[task.named.lane]
-        if not self._gates.is_open(lane, has_head_starts=task.id != self.aged_id):
+        if not (self._gates.is_uncontested(lane) or self._gates.is_open(lane, has_head_starts=task.id != self.aged_id)):
             self.lanes.discard(lane.number)
             if not self._gates.is_open(lane, has_head_starts=False):
                 self.aging_lanes.discard(lane.number)

@@ -70,7 +70,17 @@ class Gates:
             limit = self.limit(id)
             if not (self.admits(limit, lane.first) if has_head_starts else limit.is_open(self.now_ms)):
                 return False
-        return all(self.limit(id).paused_until_ms <= self.now_ms for id in lane.keyed_ids)
+        return not self._are_keys_paused(lane)
+
+    def is_uncontested(self, lane: GatedLane) -> bool:
+        """Return whether a lane with a ready task is open whatever its rank. This avoids reading its first task."""
+        for id in lane.shared_ids:
+            if not self.limit(id).is_open_to_all(self.now_ms):
+                return False
+        return not self._are_keys_paused(lane)
+
+    def _are_keys_paused(self, lane: GatedLane) -> bool:
+        return any(self.limit(id).paused_until_ms > self.now_ms for id in lane.keyed_ids)
 
     def admits(self, limit: NamedLimit, place: Place) -> bool:
         """Return whether one limit allows a start now. Lanes are ranked only while that makes a difference."""

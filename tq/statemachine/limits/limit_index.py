@@ -22,8 +22,9 @@ class Charge(NamedTuple):
     Attributes:
         uses: Once they are charged, their costs are the units that were taken.
         charged_ms: None for an open request.
-        session: The session that made the request. This field and the later ones are empty if a claim made the charge.
+        session: The session that made the request. This field and the next three are empty if a claim made the charge.
         position: The request's position in its queue.
+        is_prefetched: Whether a claim made the charge for a task that had no free slot.
     """
 
     uses: tuple[LimitUse, ...]
@@ -32,14 +33,15 @@ class Charge(NamedTuple):
     group: bytes = b""
     position: bytes = b""
     step: str = ""
+    is_prefetched: bool = False
 
     @classmethod
     def unpack(cls, raw: bytes) -> Charge:
-        uses, *fields = cbor.loads(raw)
+        uses, *fields = cbor.loads_shaped(raw)
         return cls(uses_from_wire(uses), *fields)
 
     def pack(self) -> bytes:
-        return cbor.dumps(self)
+        return cbor.dumps(self if self.is_prefetched else self[:-1])
 
     @property
     def place(self) -> Place:

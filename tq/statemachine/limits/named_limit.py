@@ -35,6 +35,7 @@ _STORED_MAX: Final = 1 << 62
 _BURSTS_PER_PERIOD: Final = 60
 _RATE_HEAD_STARTS: Final = HEAD_STARTS_MAX + 1  # All head starts fit into a rate's burst, so they waste no capacity.
 _SLOT_HEAD_STARTS: Final = 10
+_FREE_PER_PREFETCHED: Final = HEAD_STARTS_MAX  # Prefetched units then leave a rate enough burst for all head starts.
 _IDLE_RANK: Final = 255
 _RATE, _CONCURRENCY, _QUOTA = LimitKind
 
@@ -55,6 +56,7 @@ class NamedLimit:
         rejections: How many pauses calls have started since a call last finished outside a pause.
         error: The exception behind the latest of those pauses, or empty.
         is_announced: Whether the leader already knows that all lanes may start. It is not stored.
+        prefetched: The units in the current charges of prefetched tasks (see ``prefetch.py``).
         is_retired: Whether ``value`` only describes the remaining usage, and is not enforced. It is not stored.
     """
 
@@ -84,10 +86,11 @@ class NamedLimit:
     units_refunded: int = 0
     rejections: int = 0
     error: str = ""
+    prefetched: int = 0
 
     def pack(self) -> bytes:
-        fields = _stored_fields(self)
-        return cbor.dumps((*fields, self.rejections, self.error) if self.rejections else fields)
+        fields, later = _stored_fields(self), (self.rejections, self.error, self.prefetched)
+        return cbor.dumps((*fields, *later) if self.rejections or self.prefetched else fields)
 
     def use_definition(self, definition: Definition | None) -> None:
         """Set ``value``. A deleted limit has no debt, and an override that it left for another kind is ignored."""
@@ -150,6 +153,19 @@ class NamedLimit:
         spare = _burst(value) if value.kind is _RATE else value.units * _MICRO - 1
         return max(0, spare - self._debt_after_pause(value, now_ms)) // (max(1, self.last_cost) * _MICRO) + 1
 
+    def allows_prefetch(self, now_ms: int, cost: int) -> bool:
+        """Return whether an open limit would still have ample capacity after a task with this cost is prefetched."""
+        value = self.value
+        if value is None or self.is_retired:
+            return True
+        if value.kind is _CONCURRENCY:
+            return self.running < value.units // 2
+        if value.kind is _QUOTA and now_ms % value.per_ms + limits.PREFETCH_WAIT_MS_MAX >= value.per_ms:
+            return False
+        units, total = self.billable(cost), _burst(value) if value.kind is _RATE else value.units * _MICRO
+        free = total - self._debt_after_pause(value, now_ms) - units * _MICRO
+        return free >= _FREE_PER_PREFETCHED * (self.prefetched + units) * _MICRO
+
     def used(self, now_ms: int) -> int:
         """Return the slots in use, the units of a quota's current period, or the unpaid units of a rate."""
         if self.value is None or self.value.kind is _CONCURRENCY:
@@ -184,6 +200,12 @@ class NamedLimit:
         """Deduct what a rate has paid off by the time at which it is replaced."""
         if value is not None and value.kind is _RATE and self.debt and self.charged_ms < until_ms:
             self.debt, self.charged_ms = self._debt_at(value, until_ms), until_ms
+
+    def end_prefetch(self, now_ms: int, units: int) -> None:
+        """Let a rate pay off the units of a prefetched task from now on."""
+        if self.value is not None and self.value.kind is _RATE:
+            self.debt, self.charged_ms = self._debt_at(self.value, now_ms), now_ms
+        self.prefetched -= units
 
     def correct(self, now_ms: int, difference: int, charged_ms: int) -> bool:
         """Add to an earlier charge, or refund a part. Return False if its quota period is over, or nothing counts."""
@@ -230,7 +252,9 @@ class NamedLimit:
     def _debt_at(self, value: LimitValue, now_ms: int) -> int:
         if value.kind is _QUOTA:
             return self.debt if self.charged_ms // value.per_ms == now_ms // value.per_ms else 0
-        return max(0, self.debt - _earned(value, now_ms - self.charged_ms))
+        # The cap applies only after the rate was lowered, which recalls the tasks that have not started.
+        held = self.prefetched and min(self.prefetched * _MICRO, _burst(value) // (_FREE_PER_PREFETCHED + 1))
+        return max(held, self.debt - _earned(value, now_ms - self.charged_ms))
 
     def _debt_after_pause(self, value: LimitValue, now_ms: int) -> int:
         """Return the debt, counting a rate's burst as used up at the end of its last pause."""
@@ -247,7 +271,7 @@ _stored_fields: Final = operator.attrgetter(*_FIELD_NAMES[_FIELD_NAMES.index("ke
 def read_named_limit(txn: ReadTxn, id: bytes, definitions: dict[bytes, Definition]) -> NamedLimit:
     """Read the state of a limit or key. One without a row is idle."""
     raw = txn.get(Table.KEYS, keys.key_limit(id))
-    limit = NamedLimit(id) if raw is None else NamedLimit(id, None, raw, None, False, *cbor.loads(raw))
+    limit = NamedLimit(id) if raw is None else NamedLimit(id, None, raw, None, False, *cbor.loads_shaped(raw))
     limit.stored_rank = limit.rank()
     limit.use_definition(definitions.get(without_key(id)))
     return limit

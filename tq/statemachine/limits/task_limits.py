@@ -111,7 +111,8 @@ def dequeue(ctx: ApplyContext, task: Task, named: NamedLimits, *, is_granted: bo
         # The charge comes first, so that the next task with the same key enters READY only if the key is still open.
         for number, uses in ((TASK_CHARGE, named.charged), (PREPAID_CHARGE, named.request)):
             if uses:
-                charges.save(ctx, task.id, number, Charge(charges.take(ctx, uses, lane.group), ctx.time_ms))
+                taken = charges.take(ctx, uses, lane.group, is_prefetched=named.is_prefetched)
+                charges.save(ctx, task.id, number, Charge(taken, ctx.time_ms, is_prefetched=named.is_prefetched))
         if ctx.state_format >= PAID_QUOTAS_FORMAT and not named.batch_size:
             named.paid += [use.name for use in _of_kind(ctx, named.charged, LimitKind.QUOTA)]
         if lane.shared and task.queue in ctx.queue_settings.fair_ordinals:

@@ -254,6 +254,7 @@ class NamedLimits:
         lane: The gated lane of a pending task, or 0.
         wake_ms: When a pending task stops waiting for ``request``, or 0.
         is_resumed: Whether the next run continues an attempt, whose rates and quotas are already paid.
+        is_prefetched: Whether the claim that is granting the task prefetches it. Only its charge stores this.
         pauses: How many pauses the task has started since it last made progress.
         snooze_ms: The task's own delay after a pause, after which it returns to its position.
         batch_size: The number of items in a running task's batch, or 0 if it runs alone.
@@ -271,6 +272,7 @@ class NamedLimits:
     lane: int = 0
     wake_ms: int = 0
     is_resumed: bool = False
+    is_prefetched: bool = attrs.field(default=False, init=False)
     pauses: int = 0
     snooze_ms: int | None = None
     batch_size: int = 0
@@ -302,7 +304,7 @@ class NamedLimits:
 
     @classmethod
     def unpack(cls, raw: bytes) -> NamedLimits:
-        rows, charged, request, *fields = cbor.loads(raw)
+        rows, charged, request, *fields = cbor.loads_shaped(raw)
         own = uses_from_wire(rows)
         return cls(own, own if charged is None else uses_from_wire(charged), uses_from_wire(request), *fields)
 
@@ -496,16 +498,21 @@ def unpack(id: bytes, raw: bytes) -> Task:
     return task
 
 
-def is_prefetchable(raw: bytes) -> bool:
+def is_prefetchable(raw: bytes, *, may_be_limited: bool) -> bool:
     """Return whether a task may be sent to a worker that has no free slot yet. ``raw`` is the task's packed header.
 
     A prefetched task waits briefly at the worker, so its exact start time must not matter. It must have no key limit,
-    unique key, expiry or deadline. Any timeout must be much longer than the wait.
+    unique key, expiry or deadline. Any timeout must be much longer than the wait. ``may_be_limited`` permits an order
+    key and named limits, whose capacity the caller must check.
 
     A task that was on a crashed worker is never prefetched, because it may have caused the crash. This rule keeps it
     from delaying other tasks, and from being blamed again for a crash that another task causes.
     """
     flags, crashes = FLAGS_CRASHES.unpack_from(raw)
+    if may_be_limited and flags & LIMITED:
+        _order, slots, rate, _position = LIMITS.unpack_from(raw, HEADER_BYTES)
+        if slots == rate == NO_LIMIT:
+            flags &= ~LIMITED
     # Any flag outside `PREFETCHABLE_FLAGS`, such as that for a key limit or a unique key, rules the task out.
     if crashes or flags & ~PREFETCHABLE_FLAGS:
         return False

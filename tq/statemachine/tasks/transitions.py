@@ -333,7 +333,9 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -
         _start_retention(ctx, id, counts_from_end=is_purging and ctx.state_format >= WORKFLOW_RULES_FORMAT)
     if ctx.state_format >= HOOK_INPUTS_FORMAT and (watched_id := ctx.txn.get(Table.KEYS, keys.watched_by(task.id))):
         watched = load(ctx, watched_id)
-        if watched is not None and watched.state is State.COMPLETED and not trigger.awaits_hook(ctx, watched_id):
+        if watched is None or not watched.flags & t.HAS_PARENTS:
+            return
+        if watched.state is State.COMPLETED and not trigger.awaits_hook(ctx, watched_id):
             release_inputs(ctx, watched)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
+from tq import limits
 from tq.model import cbor
 from tq.model.enums import PART_HISTORY, STATE_NAMES, State
 from tq.model.positions import GRANT_SPEC
@@ -124,8 +125,14 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
     return row_key[keys.UNIQUE_HOLDER_ID]
 
 
+# The usual encoding of a spec starts with the header of a short array, and the header of a 16-byte string.
+_ID_PREFIXES = tuple(bytes((array_header, 0x50)) for array_header in range(0x81, 0x98))
+
+
 def id_of_spec(spec: bytes) -> bytes:
     """Return the task ID from an encoded spec that the state machine has accepted."""
+    if spec.startswith(_ID_PREFIXES):
+        return spec[2 : 2 + limits.ID_BYTES]
     return parse(spec).id
 
 

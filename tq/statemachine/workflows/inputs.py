@@ -48,7 +48,7 @@ def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
     """
     if not task.flags & t.HAS_PARENTS:
         return ()
-    delegated = read_delegate(txn, task.id)
+    delegated = read_delegate(txn, task.id) if task.fence else None  # Only a task that has run can have delegated.
     return read_inputs(txn, task.id) if delegated is None else (delegated,)
 
 
@@ -128,9 +128,10 @@ def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
     """Record that a task no longer needs its parents' results. Return the parents that no other task needs."""
     unneeded = []
     watched = txn.get(Table.KEYS, keys.watched_by(task.id))  # A completion hook reads the task that triggered it.
-    # The task may also have been waiting for a task to which it delegated its own result, which `next_attempt_inputs`
-    # adds.
-    parents = [parent for parent, _parameter in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
+    parents = [parent for parent, _parameter in read_inputs(txn, task.id)]
+    if (delegated := read_delegate(txn, task.id)) is not None:
+        delegate_id, _parameter = delegated
+        parents.append(delegate_id)
     for parent in dict.fromkeys(parents if watched is None else [*parents, watched]):
         # Each task that needs a parent's result (a consumer) has one such row.
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:

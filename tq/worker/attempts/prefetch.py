@@ -13,6 +13,8 @@ Invariants:
   exactly one thread gets it.
 - The broker does not prefetch a task that another worker is waiting for, or one whose start time matters, such as a
   task with a deadline or a short timeout.
+- A task with named limits never starts after ``HOLD_MS_MAX``, even if the event loop is too busy to release it or to
+  receive a recall (``statemachine/limits/prefetch.py``).
 
 A configured prefetch count, as in other task queues, was rejected because it suits some tasks and becomes harmful when
 the mix changes. Using the duration of finished tasks was rejected because one long task among many short ones says
@@ -101,7 +103,7 @@ class PrefetchQueue:
         self._sequence += 1
         heapq.heappush(self._heap, (255 - priority, self._sequence, attempt.fence))
 
-    def pop(self) -> RunningAttempt | None:
+    def pop(self, now_ms: int) -> RunningAttempt | None:
         """Remove and return the attempt to start next, or None if there is none. Safe to call from any thread."""
         heap = self._heap
         while heap:
@@ -109,8 +111,12 @@ class PrefetchQueue:
                 _inverted_priority, _arrival_number, fence = heapq.heappop(heap)
             except IndexError:  # Another thread has just taken the last entry.
                 return None
-            attempt = self.remove(fence)
-            if attempt is not None:  # Otherwise it was released or cancelled, which leaves its entry in the heap.
+            entry = self._by_fence.get(fence)
+            if entry is None:  # The attempt was released or cancelled, which leaves its entry in the heap.
+                continue
+            since_ms, attempt = entry
+            is_overdue = attempt.context.charges is not None and now_ms - since_ms >= HOLD_MS_MAX
+            if not is_overdue and self._by_fence.pop(fence, None) is not None:
                 return attempt
         return None
 
@@ -124,6 +130,11 @@ class PrefetchQueue:
         """Remove and return the attempts that were prefetched at or before ``before_ms``."""
         fences = [fence for fence, (since_ms, _attempt) in list(self._by_fence.items()) if since_ms <= before_ms]
         return [attempt for fence in fences if (attempt := self.remove(fence)) is not None]
+
+    def remove_limited(self) -> list[RunningAttempt]:
+        """Remove and return the attempts that have named limits."""
+        limited = [attempt for _since_ms, attempt in list(self._by_fence.values()) if attempt.context.charges]
+        return [attempt for attempt in limited if self.remove(attempt.fence) is not None]
 
     @property
     def wake_ms(self) -> int | None:

@@ -160,8 +160,8 @@ class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
     __slots__ = (
-        "_cancel_event", "_concurrency_key",
-        "_side_state", "cancelled", "channel", "charges", "codec", "compensated_steps",
+        "_cancel_event", "_concurrency_key", "_side_state", "_watched",
+        "cancelled", "channel", "charges", "codec", "compensated_steps",
         "continue_request", "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log",
         "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
     )  # fmt: skip
@@ -192,6 +192,7 @@ class AttemptState(OldContextNames):
         self.value_outbox: ValueOutbox | None = None  # Created by the first stored value that needs sending.
         # The task's concurrency key and its limit. Like the timeout, it is not set in a child process.
         self._concurrency_key: tuple[str, int] | None = None
+        self._watched: list[Any] | None = None  # The encoded `WatchedTask` in the grant of a completion hook.
         self._cancel_event: Event | None = None  # Created by the first `wait_cancelled`.
         self._side_state: SideState | None = None  # Rarely needed state, which is created on first use.
 

@@ -335,14 +335,21 @@ class AttemptTracker:
         """Return tasks that the broker has just leased to this worker (``grants``) to their queues, without running
         them.
         """
+        # Only UNSTARTED refunds named limits. Every broker that has them supports it.
+        outcome = UNSTARTED if any(grant.limits for grant in grants) else RELEASE
         for spec, grant in zip(parse_each([grant.spec for grant in grants]), grants, strict=True):
             attempt = self._create_attempt(spec, grant)
             if attempt is not None:
-                self._reports.add(OutcomeItem(attempt.id, attempt.fence, RELEASE))
+                self._reports.add(OutcomeItem(attempt.id, attempt.fence, outcome))
 
     def release_prefetched(self, before_ms: int) -> None:
         """Release the attempts that were prefetched at or before ``before_ms`` and have not started."""
         for attempt in self._prefetch.remove_older(before_ms):
+            self._report_unstarted(attempt, UNSTARTED)
+
+    def release_limited(self) -> None:
+        """Release the prefetched attempts that have named limits."""
+        for attempt in self._prefetch.remove_limited():
             self._report_unstarted(attempt, UNSTARTED)
 
     def take_prefetched(self, before_ms: int) -> list[OutcomeItem]:
@@ -397,7 +404,7 @@ class AttemptTracker:
             grant.checkpoint, self._channel, spec.content_type, inputs,
             spec.order_key, spec.retry.attempts_max, handler.give_up_on, grant.step_log,
         )  # fmt: skip
-        context._concurrency_key = spec.concurrency_key
+        context._concurrency_key, context._watched = spec.concurrency_key, grant.watched
         if spec.type in self.missing_options.by_type and (keys := self.missing_options.check(spec)):
             context.charges = AttemptCharges.from_grant(context, [*(grant.limits or GrantedLimits().to_wire()), *keys])
         elif grant.limits is not None:
@@ -411,9 +418,10 @@ class AttemptTracker:
 
         It is safe to call from any thread, so an executor can continue without waiting for the event loop.
         """
-        successor = attempt.successor = self._prefetch.pop()
+        now_ms = self._clock.monotonic_ms()
+        successor = attempt.successor = self._prefetch.pop(now_ms)
         if successor is not None:
-            successor.started_ms = self._clock.monotonic_ms()
+            successor.started_ms = now_ms
         return successor
 
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
@@ -620,7 +628,8 @@ class AttemptTracker:
             if attempt is None or attempt.is_finished or attempt.stop_reason is not None:
                 continue
             if self._prefetch.remove(fence) is not None:
-                self._report_unstarted(attempt, CANCELLED)
+                # Both outcomes complete the cancellation, but only UNSTARTED refunds named limits.
+                self._report_unstarted(attempt, CANCELLED if attempt.context.charges is None else UNSTARTED)
             elif not lets_finish(grace_ms):
                 self._stop(attempt, StopReason.CANCEL, grace_ms)
 

@@ -23,7 +23,7 @@ import attrs
 
 from tq import limits
 from tq.protocol import messages as m
-from tq.protocol.grants import decode_grants
+from tq.protocol.grants import GrantRow, decode_grants
 from tq.protocol.outcomes import OutcomeItem
 from tq.protocol.peer import build_claim_recall
 from tq.system import Clock, Random
@@ -47,6 +47,7 @@ class PendingClaim:
     rid: int | None = None
     sent_ms: int = 0
     is_recalled: bool = False  # The broker was asked to respond now.
+    may_be_outdated: bool = False  # A limit may have closed since the broker granted the tasks.
 
     @property
     def is_prefetching(self) -> bool:
@@ -105,6 +106,13 @@ class Claimer:
     def resend(self) -> None:
         if self._claim is not None:
             self._claim.rid = None
+        self.recall_limited()  # A recall may have been lost with the connection or the leader.
+
+    def recall_limited(self) -> None:
+        """Return the prefetched tasks that have named limits, including those of the unanswered claim."""
+        self._attempts.release_limited()
+        if self._claim is not None:
+            self._claim.may_be_outdated = True
 
     def drop_newest_option(self) -> bool:
         """Stop using an option that the leader may be too old for. Return False if the claim uses none."""
@@ -197,7 +205,11 @@ class Claimer:
         if not is_running or not self._may_claim:
             self._attempts.release_grants(grants)
             return
-        self._attempts.accept_grants(grants)
+        accepted = grants
+        if claim.may_be_outdated:
+            accepted, recalled = _split_recalled(grants, claim.slots)
+            self._attempts.release_grants(recalled)
+        self._attempts.accept_grants(accepted)
         # Record how long each task was queued, for the metrics.
         if reply.waits_ms is not None:
             self._attempts.observe_waits(grants, reply.waits_ms)
@@ -218,3 +230,12 @@ class Claimer:
             # The pause is 2 ** count milliseconds, up to a limit.
             pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_CLAIM_BACKOFF_MS_MAX)
             self.backoff_until_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
+
+
+def _split_recalled(grants: list[GrantRow], slots: int) -> tuple[list[GrantRow], list[GrantRow]]:
+    """Split a claim's grants before the first one that is prefetched and has named limits."""
+    for index, grant in enumerate(grants):
+        slots -= grant.batch in (None, grant.fence)  # The items of a batch share one slot.
+        if slots < 0 and grant.limits is not None:
+            return grants[:index], grants[index:]
+    return grants, []

@@ -301,3 +301,35 @@ def test_mixed_durations_release_few_tasks() -> None:
     simulation = Simulation(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
     assert simulation.ended > 5_000
     assert simulation.given_back < simulation.ended / 5
+
+
+def limited_grants(*numbers: int) -> list[list[Any]]:
+    return [[*create_grant(number), None, None, None, [[["api", None, 1]], []]] for number in numbers]
+
+
+@pytest.mark.parametrize("cause", ["recall", "recall before the reply", "cancellation", "blocked loop", "disconnect"])
+def test_prefetched_task_with_named_limits_is_returned_for_a_refund(cause: str) -> None:
+    rig = BusyRig()
+    if cause == "recall before the reply":
+        rig.core.on_message(m.Recall(rig.core.session))
+    rig.feed(*limited_grants(1, 2))
+    if cause == "recall":
+        rig.core.on_message(m.Recall(rig.core.session))
+    elif cause == "cancellation":
+        rig.core.on_message(m.CancelRunning(rig.core.session, [[task_id(2), 2, 10_000]]))
+    elif cause == "blocked loop":
+        rig.clock.advance_ms(HOLD_MS_MAX)
+    elif cause == "disconnect":
+        rig.core.on_disconnected()
+        rig.connect()
+    assert rig.core.attempts.take_successor(rig.started[0]) is None
+    rig.deliver(rig.step())
+    assert rig.reported == [[task_id(2), 2, UNSTARTED, None]]
+
+
+def test_draining_worker_returns_late_grants_with_named_limits_for_a_refund() -> None:
+    rig = BusyRig(concurrency=2)
+    rig.feed(create_grant(1))
+    rig.core.drain()
+    rig.feed(*limited_grants(2))
+    assert rig.reported == [[task_id(2), 2, UNSTARTED, None]]
