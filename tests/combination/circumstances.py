@@ -69,7 +69,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "codec:failing-once":           simulated(app_codec=codecs.FailingOnce),
 
     "crash":                        simulated(crashes=True),
-    "crash:short-retention":        simulated(crashes=True, has_short_retention=True, has_outbox=False, has_first_step=True),
+    "crash:short-retention":        simulated(crashes=True, has_short_retention=True, has_first_step=True),
     "retry:automatic":              {"failure": ConnectionError},
     "retry:manual":                 {"failure": NeedsOperator, "final_state": "completed"},
     "retry:after-cancel":           at_each_event(interventions.cancel_and_retry, has_slow_children=True, final_state="completed"),

@@ -72,7 +72,6 @@ DEDUPLICATED = "key:id|key:idempotency|key:unique*"
 AUTOMATIC_ID = (
     "step*|await:*|submit:*|group:*|first:child|signal:send*|key:limits|key:function|key:unique*|key:debounce"
 )
-SUBMITTED = "submit:*|group:*|key:*|signal:send"
 OUTBOX_HANDLE = ("handle.outcome", "same task", "distinct tasks")
 CANCELS_STEP = "timeout:move-on-after|timeout:fail-after|timeout:asyncio|timeout:wait-for|timeout:cancel*"
 WAIT_RESULT = ("result", "raised", "returned")
@@ -106,7 +105,6 @@ RULES = [
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable/long-running.md#compensation-sagas"),
     Rule("timeout:*-now pause:use-recorded|pause:run-new",   Excluded(),                               "durable/deploying.md#rules-for-paused-tasks"),
     Rule("timeout:durable-sleep pause:use-recorded",         Excluded(),                               "durable/deploying.md#rules-for-paused-tasks"),
-    Rule(f"outbox 40-days:* {SUBMITTED}",                    Excluded(),                               "integrations/outbox.md#durable-tasks"),
 ]  # fmt: skip
 
 

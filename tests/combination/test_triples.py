@@ -10,6 +10,8 @@ TRIPLES = [
     "submit:child outbox deploy:new-defaults",
     "submit:batch outbox pause:use-recorded",
     "submit:child outbox codec:nonce",
+    "submit:batch outbox 40-days:answered",
+    "submit:chain outbox 40-days:answered",
     "await:chain timeout:asyncio pause:use-recorded",
     "key:id crash pause:run-new",
     "step:compensated timeout:fail-after retry:automatic",

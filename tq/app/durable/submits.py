@@ -159,7 +159,7 @@ def _write_to_outbox(
     # Wait until the task's earlier records are stored, and write nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
-    outcomes = yield _send_workflow(workflow, ids, by)
+    outcomes = yield as_parent(operation.step_log.context, _send_workflow(workflow, ids, by))
     # In an `@app.durable_task`, a call without a record counts as new, and waits until the whole history is replayed.
     # Record this call, so that a replay does not wait here.
     if operation.step_log.is_durable and not is_recorded:
@@ -586,8 +586,8 @@ def _send_batch(
     operation.step_log.check_open()
     if current_outbox() is not None:
         # A transactional outbox only writes the tasks to the application's database, so there are no conflicts yet.
-        written = yield from client_call(app, Client.submit_many, specs, atomic=atomic)
-        return written
+        write = client_call(app, Client.submit_many, specs, atomic=atomic)
+        return (yield from as_parent(operation.step_log.context, write))
     try:
         outcomes = yield from _send_specs(app, specs, shared_calls, atomic)
     except BatchRefused as error:

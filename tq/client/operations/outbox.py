@@ -25,6 +25,7 @@ from tq.client.effects import AwaitReply, Operation, SendRequest, StartRequest, 
 from tq.client.ids import to_text
 from tq.client.models import Submitted
 from tq.client.operations.submits import SubmitOperations, decode_submit_reply
+from tq.client.parent_task import WithParent
 from tq.errors import InvalidRequest, InvalidState, TqError, Unsupported
 from tq.limits import ID_BYTES
 from tq.model.cbor import dumps, loads_shaped
@@ -50,6 +51,7 @@ class OutboxEntry:
     Attributes:
         data: the argument for ``send``.
         destination: the broker addresses of the submitting client. Empty if it has none configured.
+        parent: the durable task for which the submitted tasks are retained.
     """
 
     id: str
@@ -57,6 +59,7 @@ class OutboxEntry:
     queue: str
     data: bytes
     destination: tuple[str, ...] = ()
+    parent: bytes | None = None
 
 
 class Outbox(Protocol):
@@ -244,13 +247,13 @@ def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> I
         data = dumps([request.specs, groups])
         if specs:
             first = specs[0]
-            yield OutboxEntry(to_text(first.id), first.type, first.queue, data, destination)
+            yield OutboxEntry(to_text(first.id), first.type, first.queue, data, destination, request.parent)
         else:
             group_id, *_ = groups[0]
-            yield OutboxEntry(to_text(group_id), "group", "", data, destination)
+            yield OutboxEntry(to_text(group_id), "group", "", data, destination, request.parent)
         return
     for spec, raw in zip(specs, request.specs, strict=True):
-        yield OutboxEntry(to_text(spec.id), spec.type, spec.queue, raw, destination)
+        yield OutboxEntry(to_text(spec.id), spec.type, spec.queue, raw, destination, request.parent)
 
 
 # ---- Delivery ----------------------------------------------------------------------------------------
@@ -276,7 +279,9 @@ def with_specs(data: bytes, specs: list[bytes]) -> bytes:
     return dumps([specs, unpack(data)[1]]) if is_atomic_batch(data) else specs[0]
 
 
-def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
+def send(
+    operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float, parent: bytes | None = None
+) -> Operation[list[Submitted]]:
     """Submit outbox rows in one request, and return the outcomes of the tasks followed by those of the groups.
 
     ``rows`` holds either several single tasks or exactly one atomic batch. Each row is an ``OutboxEntry.data`` value
@@ -290,14 +295,12 @@ def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeou
         encoded_specs = [_subtract_elapsed(raw, waited_ms) for raw in specs]
     else:
         encoded_specs = [_subtract_elapsed(raw, waited_ms) for raw, waited_ms in rows]
-    reply = expect_reply(
-        (
-            yield SendRequest(
-                lambda rid: m.SubmitTask(rid, encoded_specs, is_batch, groups or None), operations.deadline_ms(timeout)
-            )
-        ),
-        m.SubmitReply,
-    )
+
+    def plain(rid: int) -> m.SubmitTask:
+        return m.SubmitTask(rid, encoded_specs, is_batch, groups or None)
+
+    request = SendRequest(plain if parent is None else WithParent(plain, parent), operations.deadline_ms(timeout))
+    reply = expect_reply((yield request), m.SubmitReply)
     outcomes = decode_submit_reply(reply, [raw[_ID_SLICE] for raw in encoded_specs])
     return outcomes + [
         Submitted.of(item, group_id) for item, (group_id, *_) in zip(reply.groups or [], groups, strict=True)

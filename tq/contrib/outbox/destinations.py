@@ -4,7 +4,8 @@ A row names its cluster by the broker addresses of the client that wrote it. The
 never have reached a broker, and a restore from a backup changes the ID.
 
 The addresses follow the task type in the ``type`` column, which older relays only display. The table therefore needs no
-migration, and those relays still deliver the rows. Any relay delivers a row that has no addresses.
+migration, and those relays still deliver the rows. Any relay delivers a row that has no addresses. For the same
+reason, the ID of a durable task that submits the row (its *parent*) precedes the type.
 
 If no broker responds at a row's addresses, they may be an alias of the relay's cluster or another cluster that is down.
 Holding the row back can be undone and delivering it cannot, so the row stays. The exception is a cluster that was
@@ -14,6 +15,7 @@ restored at about that time or later, because its former addresses are expected 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -31,27 +33,42 @@ RECONFIGURE_MS: Final = 24 * 3_600_000
 RECHECK_MS: Final = 10_000
 """How long a relay treats a destination as foreign before it checks again."""
 _SEPARATOR: Final = "\t"  # A task type cannot contain control characters.
+_PARENT: Final = re.compile(r" ([0-9a-f]{32}) ")  # A task type cannot start with a space.
+_PARENT_CHARS: Final = 34
+WITHOUT_PARENT_SQL: Final = f"CASE WHEN SUBSTR(type, 1, 1) = ' ' THEN SUBSTR(type, {_PARENT_CHARS + 1}) ELSE type END"
 _COLUMN_CHARS_MAX: Final = 255
 _DESTINATION_CHARS_MAX: Final = 200
 _CACHED_MAX: Final = 1_000
 _CHECK_S: Final = 5.0
 
 
-def join_type(task_type: str, addresses: Sequence[str]) -> str:
-    """Combine a task type and its broker addresses into the value of an outbox row's ``type`` column.
+def join_type(task_type: str, addresses: Sequence[str], parent: bytes | None = None) -> str:
+    """Combine a task's parent, type and broker addresses into the value of an outbox row's ``type`` column.
 
-    Both parts are shortened to fit the column. That is safe, because the row's ``data`` has the full task type.
+    The last two are shortened to fit the column. That is safe, because the row's ``data`` has the full task type.
     """
     listed = list(addresses)
     while len(listed) > 1 and len(",".join(listed)) > _DESTINATION_CHARS_MAX:
         listed.pop()
-    suffix = (_SEPARATOR + ",".join(listed))[:_COLUMN_CHARS_MAX] if listed else ""
-    return task_type[: _COLUMN_CHARS_MAX - len(suffix)] + suffix
+    prefix = "" if parent is None else f" {parent.hex()} "
+    chars_max = _COLUMN_CHARS_MAX - len(prefix)
+    suffix = (_SEPARATOR + ",".join(listed))[:chars_max] if listed else ""
+    return prefix + task_type[: chars_max - len(suffix)] + suffix
+
+
+def read_parent(column: str) -> bytes | None:
+    """Return the ID of the durable task that wrote a row, or None."""
+    match = _PARENT.match(column)
+    return None if match is None else bytes.fromhex(match[1])
+
+
+def without_parent(column: str) -> str:
+    return column[_PARENT_CHARS:] if column.startswith(" ") else column
 
 
 def split_type(column: str) -> tuple[str, str]:
     """Return the task type and the destination, which is empty if the row does not name one."""
-    task_type, _, destination = column.partition(_SEPARATOR)
+    task_type, _, destination = without_parent(column).partition(_SEPARATOR)
     return task_type, destination
 
 

@@ -21,8 +21,8 @@ def build_rows(submissions: list[OutboxEntry]) -> Rows:
     """
     now_ms = RealClock().wall_ms()
     return [
-        (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
-        for submission in submissions
+        (entry.id, join_type(entry.type, entry.destination, entry.parent), entry.queue, now_ms, entry.data)
+        for entry in submissions
     ]
 
 

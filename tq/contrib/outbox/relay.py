@@ -36,7 +36,14 @@ from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
 from tq.contrib.outbox.conflicts import is_obsolete, repeats_replaced_task, with_existing_payloads
 from tq.contrib.outbox.database import Database, is_missing_table, measure_backlog, use_database
-from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
+from tq.contrib.outbox.destinations import (
+    RECHECK_MS,
+    WITHOUT_PARENT_SQL,
+    Destinations,
+    read_parent,
+    split_type,
+    without_parent,
+)
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS, Lease
@@ -428,7 +435,7 @@ class Relay:
         It excludes rows that have an error, rows whose queue is full, and rows that are meant for another cluster.
         ``_list_skipped_values`` returns the values for its placeholders.
         """
-        skipped = {"queue": self._full_queues, "type": self._other_cluster_types}
+        skipped = {"queue": self._full_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
         return "error IS NULL" + "".join(
             f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
         )
@@ -508,16 +515,17 @@ class Relay:
     def _send(self, rows: list[Row]) -> None:
         """Send rows in order and record each outcome. Raises TqError if the brokers accept no tasks now.
 
-        A row that contains an atomic batch gets its own request, and consecutive ordinary rows share one. Rows for full
-        queues are skipped.
+        A row that contains an atomic batch gets its own request, and consecutive ordinary rows with the same parent
+        share one. Rows for full queues are skipped.
 
         This relay may send only while it holds a lease in the database. Afterwards, another relay may send the same
         rows. To stay well within the lease, sending stops after half of its duration.
         """
         until_ms = self._clock.wall_ms() + LEASE_MS // 2
         while rows and self._clock.wall_ms() < until_ms:
-            first_batch_position = next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
-            count = max(1, first_batch_position)  # An atomic batch at the front is sent by itself.
+            parent = read_parent(rows[0].type)
+            ends = (n for n, row in enumerate(rows) if is_atomic_batch(row.data) or read_parent(row.type) != parent)
+            count = max(1, next(ends, len(rows)))  # An atomic batch at the front is sent by itself.
             request_rows, rows = rows[:count], rows[count:]
             self._send_request([row for row in request_rows if row.queue not in self._full_queues])
 
@@ -530,13 +538,13 @@ class Relay:
             return
         # Once the request is sent, the rows may have arrived, so they leave the list of rows that were certainly not
         # sent. The list is restored if an error proves that they did not arrive.
-        seqs = {row.seq for row in rows}
+        seqs, parent = {row.seq for row in rows}, read_parent(rows[0].type)
         unsent_before_request, self._certainly_unsent = (
             self._certainly_unsent,
             [row for row in self._certainly_unsent if row.seq not in seqs],
         )
         try:
-            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S)
+            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S, parent)
         except TASK_REJECTIONS as error:
             self._certainly_unsent = unsent_before_request
             if len(rows) == 1:
@@ -619,7 +627,7 @@ class Relay:
             if skip_reason is None:
                 own.append(row)
                 continue
-            self._other_cluster_types[row.type] = self._clock.wall_ms() + RECHECK_MS
+            self._other_cluster_types[without_parent(row.type)] = self._clock.wall_ms() + RECHECK_MS
             if self._should_log(f"destination {destination}"):
                 log.warning("%s", skip_reason)
         return own

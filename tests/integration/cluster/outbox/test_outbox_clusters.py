@@ -16,8 +16,9 @@ import pytest
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
 from tests.integration.cluster.security.node_certificates import issue
 from tests.support.certificates import Signer
-from tq import Client, ClientMiddleware
+from tq import Client, ClientMiddleware, TaskSpec
 from tq.auth import api_keys
+from tq.client.parent_task import PARENT_TASK
 from tq.contrib.outbox import Relay, create_tables, destinations, outbox, relay, relay_lease
 from tq.system import RealRandom
 
@@ -165,3 +166,17 @@ def test_busy_relay_does_not_starve_the_relay_of_another_cluster(
             is_sending.clear()
             assert is_sending.wait(30), "the busy relay gets the lease back"
         assert first.states([task]) == [None]
+
+
+def test_rows_of_durable_tasks_are_skipped_or_delivered_like_others(clusters: list[Broker], url: str) -> None:
+    own, other = clusters
+    ids = []
+    for number, broker in enumerate([other, own, other, own]):
+        token = PARENT_TASK.set(bytes([number]) * 16)
+        with Client(broker.address) as client, closing(connect(url)) as connection, connection, outbox(connection):
+            ids += [item.id for item in client.submit_many([TaskSpec("ship")])]
+        PARENT_TASK.reset(token)
+    with Client(own.address, api_key=KEY) as client:
+        Relay(url, client).send()
+        assert client.states(ids) == [None, "pending", None, "pending"]
+    assert waiting(url) == ids[::2]
