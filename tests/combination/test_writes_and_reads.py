@@ -4,11 +4,13 @@ import uuid
 from contextlib import ExitStack
 
 import attrs
+import kombu
 import pytest
 
 from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import Sandbox, start_all, tq_within
 from tq import Client, GroupSpec, TaskSpec
+from tq.contrib.celery_transport.transport import Transport
 
 ROUNDS = 3
 
@@ -18,10 +20,11 @@ class Node:
     address: str
     client: Client
     web: WebServer
+    celery: kombu.Connection
 
 
 def create_task(client, id):
-    client.submit("work", b"", id=id)
+    client.submit("work", id.encode(), id=id, tags=[id])
 
 
 def create_group(client, id):
@@ -57,6 +60,10 @@ def http(path):
     return lambda node, id: node.web.request("GET", path.format(id)).status == 200
 
 
+def on_channel(call):
+    return lambda node, id: call(node.celery.default_channel, id)
+
+
 # Each writer creates an object with the given name, or returns the name. Each reader returns a true value.
 READS = {
     create_task: {
@@ -66,6 +73,8 @@ READS = {
         "steps": lambda node, id: not node.client.steps(id).steps,
         "values": lambda node, id: node.client.task_values(id),
         "prefix": lambda node, id: node.client.list(id_prefix=id[:30]).tasks,
+        "tag": lambda node, id: node.client.list(tag=id).tasks,
+        "payload": lambda node, id: node.client.list(payload=id).tasks,
         "cancel": lambda node, id: node.client.cancel(id),
         "signal": lambda node, id: node.client.signal(id, "go", b""),
         "cli": lambda node, id: tq_within("status", id[:30], brokers=node.address).returncode == 0,
@@ -85,7 +94,12 @@ READS = {
     },
     create_job: {"get": lambda node, id: node.client.get_job(id), "http": http("/jobs/{}")},
     create_schedule: {"get": lambda node, id: node.client.get_cron(id), "http": http("/crons/{}")},
-    create_queue: {"get": lambda node, id: len(node.client.queues(name=id)) == 1, "http": http("/queues/{}")},
+    create_queue: {
+        "get": lambda node, id: len(node.client.queues(name=id)) == 1,
+        "http": http("/queues/{}"),
+        "celery": on_channel(lambda channel, id: channel.queue_declare(id, passive=True).message_count == 1),
+        "celery-purge": on_channel(lambda channel, id: channel.queue_purge(id) == 1),
+    },
     create_limit: {"get": lambda node, id: node.client.limits(id), "http": http("/limits/{}")},
     create_key_value: {"get": lambda node, id: node.client.get_key_values([id])[1] == [b"value"]},
 }
@@ -97,7 +111,12 @@ def nodes():
         brokers = sandbox.brokers(3)
         start_all(brokers)
         yield [
-            Node(broker.address, clients.enter_context(Client(broker.address)), start_web_server(sandbox, broker))
+            Node(
+                broker.address,
+                clients.enter_context(Client(broker.address)),
+                start_web_server(sandbox, broker),
+                clients.enter_context(kombu.Connection(f"tq://{broker.address}", transport=Transport)),
+            )
             for broker in brokers
         ]
 

@@ -31,6 +31,8 @@ from tq.statemachine.views import limit_views, queries
 from tq.store import keys
 
 RETRY_MS: Final = 50
+IDENTIFYING_FILTERS: Final = ("id_prefix", "tag", "payload")
+"""The filters with which a listing looks for particular tasks."""
 
 TaskRead = m.GetTask | m.WaitTask | m.ExplainTask | m.GroupMembers | m.GetValues
 Lookup = TaskRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetStates | m.GetSteps | m.ListTasks | m.ReadNotes
@@ -134,7 +136,7 @@ class ReadMisses:
             case m.GetSteps():
                 return not self._knows_task(requester, message.id)
             case m.ListTasks():
-                return message.filter.get("id_prefix") is not None
+                return any(message.filter.get(field) is not None for field in IDENTIFYING_FILTERS)
             case m.ReadNotes(wait_ms=0):  # A read that waits is woken by the write.
                 return not all(key_values.read(self._replica.txn, key) for key in message.keys)
         return False

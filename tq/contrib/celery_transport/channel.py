@@ -108,7 +108,7 @@ class Channel(virtual.Channel):
         # As in AMQP, a queue without a name gets a generated one.
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         if passive:
-            size = self._size(queue)
+            size = self._size(queue, confirms_absence=True)
             if size is None and not any(self.state.queue_bindings(queue)):
                 raise AmqpNotFound(f"NOT_FOUND - no queue {queue!r}", AMQP_QUEUE_DECLARE, "Channel.queue_declare", 404)
         else:
@@ -183,21 +183,25 @@ class Channel(virtual.Channel):
             for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
                 self.queue_unbind(queue, exchange, routing_key, arguments)
 
-    def _size(self, queue: str) -> int | None:
+    def _size(self, queue: str, *, confirms_absence: bool = False) -> int | None:
         """Return the number of queued messages, or None if the queue has no tasks and no settings."""
         # A transient queue (one with a subscriber) stores nothing. While a transactional outbox is active, tasks go to
         # the application's database. That must work during a broker outage, so the broker is not asked.
         if queue in self.connection.subscribers or current_outbox() is not None:
             return 0
         try:
-            return next((info.length for info in self.connection.tq.queues() if info.name == queue), None)
+            queues = self.connection.tq.queues(name=queue if confirms_absence else None)
+            return next((info.length for info in queues if info.name == queue), None)
+        except NotFound:
+            return None
         except PermissionDenied:  # Producers also declare queues, but may not list them.
             return 0
 
     def _purge(self, queue: str) -> int:
         """Cancel the queued tasks and return their number. They are retained, so ``tq retry`` can restore them."""
         tq, purged = self.connection.tq, 0
-        while ids := [task.id for task in tq.list(queue=queue, state="queued", limit=CANCEL_PAGE).tasks]:
+        while tasks := tq.list(queue=queue, state="queued", limit=CANCEL_PAGE, linearizable=True).tasks:
+            ids = [task.id for task in tasks]
             marks.PURGED.add(tq, ids)
             purged += sum(changed.state == "cancelled" for changed in tq.cancel_many(ids))
         return purged
