@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from tq.model.notices import NOTICE_QUEUE
 from tq.model.status import ClusterStatus
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
@@ -300,6 +301,8 @@ def group_by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
 
 def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
     """Return a queue's problems. ``workers`` are this queue's workers, or None if they are unknown."""
+    if queue.name == NOTICE_QUEUE:  # Workers do not list it, and its notices expire if their own queue has no worker.
+        return []
     name, pending, settings = queue.name, queue.pending_total, queue.settings
     problems: list[Problem] = []
 

@@ -14,7 +14,6 @@ from celery.exceptions import ChordError, TaskRevokedError
 
 from tests.integration.celery_guide.conftest import GuideApp
 from tests.integration.cluster.processes import eventually
-from tq.model.notices import NOTICE_QUEUE
 
 TIMEOUT_S = 30
 
@@ -84,7 +83,7 @@ def test_tq_workers_follows_remote_control(page: GuideApp, node: str) -> None:
     with page.client() as client:
 
         def list_sessions() -> list[set[str]]:
-            return [set(each.queues) - {NOTICE_QUEUE} for each in client.workers() if f"-{worker.pid}-" in each.name]
+            return [set(each.queues) for each in client.workers() if f"-{worker.pid}-" in each.name]
 
         for command, arguments, expected in [
             ("add_consumer", {"queue": "extra"}, [{"workers", "extra"}]),

@@ -27,6 +27,7 @@ from tq.broker.stats.node_status import StatusReporter
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor, legacy_text
 from tq.model.enums import FEATURES
+from tq.model.notices import NOTICE_QUEUE, NOTICE_TYPE_PREFIX
 from tq.model.status import ClusterStatus
 from tq.model.views import WorkerView, count_in_state
 from tq.protocol import messages as m
@@ -117,7 +118,7 @@ class AdminHandlers:
         sessions = [
             (session, worker)
             for session, worker in self._leadership.leases.sessions.items()
-            if any(queue in visible for queue in worker.queues)
+            if any(queue in visible for queue in _without_notices(worker).queues)
         ]
         sessions.sort(key=lambda session_and_worker: session_and_worker[1].name)
         bytes_per_worker = WORKERS_REPLY_BYTES // max(1, len(sessions))
@@ -134,18 +135,19 @@ class AdminHandlers:
             for session, worker in sessions[start : start + WORKERS_PER_CHUNK]:
                 if self._replica.machine.manifests.publishes_queues(session):
                     worker.info = {**worker.info, "publish_options": True}
-                if visible.find_hidden(worker.queues):
+                shown = _without_notices(worker)
+                if visible.find_hidden(shown.queues):
                     rows.append(
                         _encode_worker(
                             session,
-                            _redact_session(worker, visible, visible_types),
+                            _redact_session(shown, visible, visible_types),
                             self._count_visible_tasks(requester, session),
                             bytes_per_worker,
                         )
                     )
                     yield  # Counting the visible tasks has read every task of this worker, which is slow.
                 else:
-                    rows.append(_encode_worker(session, worker, lease_counts.get(session, 0), bytes_per_worker))
+                    rows.append(_encode_worker(session, shown, lease_counts.get(session, 0), bytes_per_worker))
                     size += len(rows[-1])
                     if size > CHUNK_BYTES:
                         size = 0
@@ -286,6 +288,15 @@ class AdminHandlers:
 
 def _truncate_name(name: object) -> str | None:
     return None if name is None else str(name)[: limits.NAME_CHARS_MAX]
+
+
+def _without_notices(worker: WorkerSession) -> WorkerSession:
+    """Return a session as its user configured it, without the queue and types that tq adds to Celery workers."""
+    if NOTICE_QUEUE not in worker.queues or len(worker.queues) == 1:
+        return worker
+    queues = tuple([queue for queue in worker.queues if queue != NOTICE_QUEUE])
+    types = tuple([name for name in worker.types if not name.startswith(NOTICE_TYPE_PREFIX)])
+    return attrs.evolve(worker, types=types, queues=queues)
 
 
 def _redact_session(worker: WorkerSession, visible: QueueScope, visible_types: Container[str]) -> WorkerSession:
