@@ -343,6 +343,37 @@ def test_resume_wakes_the_calls_that_paused_the_limit(broker, caller):
     assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 3
 
 
+@pytest.mark.parametrize("holder", ["timeout scope", "outer step", "running step"])
+def test_resume_wakes_a_step_that_waits_in_its_worker(broker, holder):
+    app, calls = App(runtime="trio"), []
+    requests = app.limit("requests", rate="100/s")
+
+    @step(name="call", limits=[requests])
+    async def call() -> None:
+        calls.append(broker.now)
+        if len(calls) == 1:
+            raise Snooze(3600, pause=requests)
+
+    @step(name="other")
+    async def other() -> None:
+        await (call() if holder == "outer step" else anyio.sleep(12))
+
+    @app.durable_task(name="ask")
+    async def ask() -> None:
+        with anyio.fail_after(100 if holder == "timeout scope" else None):
+            async with anyio.create_task_group() as branches:
+                for function in {"timeout scope": [call], "outer step": [other], "running step": [call, other]}[holder]:
+                    branches.start_soon(function)
+
+    start(broker, ask)
+    handle = ask.submit()
+    broker.advance(10)
+    assert (handle.status().state, len(calls)) == ("running", 1)
+    broker.client.resume_limit("requests")
+    handle.result(timeout=3)
+    assert len(calls) == 2
+
+
 @pytest.mark.parametrize(("slots", "calls"), [(None, 4), (99, 4), (2, 2)])
 def test_queue_counts_the_calls_of_batch_items_even_without_workers(broker, slots, calls):
     app = App()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Generator
+from collections.abc import Awaitable, Generator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
 from tq.app.durable.context import context_for_wait, require_await
 from tq.app.durable.effects import async_sleep, flush_step_log
+from tq.app.durable.sources import Source
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.durable.watcher import watch
@@ -130,13 +131,12 @@ def _wait_for_timer(
     yield from wait_until(operation, wake_ms)
 
 
-def wait_until(operation: DurableOperation, wake_ms: int) -> Effects[None]:
-    """Wait until the broker's clock reaches ``wake_ms``, without recording anything.
+def wait_until(operation: DurableOperation, wake_ms: int, sources: Sequence[Source] = ()) -> Effects[None]:
+    """Wait until the broker's clock reaches ``wake_ms`` or a source is ready, without recording anything.
 
     The task may be suspended meanwhile.
     """
-    # `watch` can also wait for tasks or signals, and then call a function. A plain timer needs neither.
-    yield from watch(operation, (), wake_ms, _do_nothing)
+    yield from watch(operation, sources, wake_ms, _do_nothing)
 
 
 def _do_nothing(_winner: int | None) -> Effects[None]:

@@ -24,8 +24,8 @@ class Source(Protocol):
     """An awaited task or signal, which becomes ready at the log time at which it finishes or arrives."""
 
     @property
-    def app(self) -> AppInterface:
-        """The app through which the source contacts the broker."""
+    def app(self) -> AppInterface | None:
+        """The app through which the source contacts the broker, or None if it uses the worker's connection."""
 
     @property
     def signal_name(self) -> str | None:

@@ -19,6 +19,7 @@ import attrs
 
 from tq.app.call_limits import check_with_held, to_uses
 from tq.app.durable.effects import pause
+from tq.app.durable.limit_resumption import Resumption
 from tq.app.durable.step_call import StepCall
 from tq.app.effects import Effect, Effects
 from tq.app.limit import Limit, to_declarations
@@ -98,7 +99,7 @@ class StepLimits:
             value = yield from self.run_try(Effect(function, function))
             if not isinstance(value, Paused):
                 return value
-            yield from self._sleep_until(step_log.now_ms + value.wake_ms - step_log.log_ms)
+            yield from Resumption(step_log).wait_in_worker(value.wake_ms)
 
     def run_try(self, one_try: Effect[Any]) -> Effects[Any]:
         """Run one try and settle its charge. Return the function's value, or ``Paused`` if it has paused a limit."""

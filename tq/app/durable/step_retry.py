@@ -19,6 +19,7 @@ from typing import Any, Final
 import attrs
 
 from tq.app.durable.effects import flush_step_log
+from tq.app.durable.limit_resumption import Resumption
 from tq.app.durable.sleep import wait_until
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_keys import digest
@@ -88,7 +89,7 @@ def run_tries(
     while True:
         try:
             if failed_tries or has_paused:
-                yield from wait_until(call, wake_ms)
+                yield from wait_until(call, wake_ms, [Resumption(step_log)] if has_paused else ())
             if limits is not None:
                 yield from limits.acquire(call)
         except BaseException as error:
@@ -115,7 +116,7 @@ def run_tries(
                 CURRENT_TRY.reset(token)
             # Store the failed try inside the block, because a task with a running step cannot be suspended.
             yield flush_step_log(step_log)
-        wake_ms = step_log.stored_ms + backoff_ms
+        has_paused, wake_ms = False, step_log.stored_ms + backoff_ms
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:

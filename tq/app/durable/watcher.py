@@ -342,7 +342,7 @@ class _Watcher:
         if is_linearizable:
             # Only the freshness of this read matters, so it requests the running task itself without any details
             # (``parts=0``).
-            for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
+            for app in {id(source.app): source.app for wait in waits for source in wait.sources if source.app}.values():
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
                     yield from client_call(app, Client.get, self._step_log.context.id, parts=0, linearizable=True)
         yield from self._check_sources(waits)

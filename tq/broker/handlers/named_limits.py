@@ -23,7 +23,9 @@ from tq.model import cbor
 from tq.model.named_limits import CHANGES, AcquireOutcome, LimitView, Settlement
 from tq.protocol import messages as m
 from tq.statemachine import commands
+from tq.statemachine.limits import rejected_calls
 from tq.statemachine.limits.limit_changes import not_found
+from tq.statemachine.log_formats import RESUME_WAKES_FORMAT
 from tq.statemachine.views import limit_views
 
 CHANGE_BYTES: Final = 2_048
@@ -40,14 +42,21 @@ class LimitHandlers:
 
     @handles(m.AcquireLimits)
     def acquire(self, requester: Requester, message: m.AcquireLimits) -> None:
-        """Charge a step's limits, waiting for them as long as the request allows."""
-        if not message.uses:
+        """Charge a step's limits, waiting for them as long as the request allows.
+
+        A request without limits only asks whether the limit that the task has paused was resumed.
+        """
+        if not message.uses and self._replica.machine.format < RESUME_WAKES_FORMAT:
             raise InvalidRequest.of("uses", message.uses, "must name at least one limit")
         leases = self._leadership.leases
         leases.touch(message.session)
         if find_hidden_leases(self._replica.txn, leases, requester, [[message.id, message.fence]]):
             index = self._replica.applied_index
             requester.send(m.AcquireLimitsReply(message.rid, index, int(AcquireOutcome.STALE), None))
+        elif not message.uses:
+            is_listed = rejected_calls.is_listed(self._replica.txn, message.id)
+            outcome = AcquireOutcome.WAITING if is_listed else AcquireOutcome.GRANTED
+            requester.send(m.AcquireLimitsReply(message.rid, self._replica.applied_index, int(outcome), None))
         else:
             self._leadership.limit_waits.acquire(requester, message)
 
