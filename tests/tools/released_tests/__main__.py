@@ -54,8 +54,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="tq-released-") as name:
         directory = Path(name)
         prepare(directory, options.release)
-        tests = options.tests or selection.select(directory, quick=options.quick)
-        failed = run_tests(directory, [f"--numprocesses={options.processes}", "--dist=loadfile", *tests])
+        failed = []
+        for tests in [options.tests] if options.tests else selection.select(directory, quick=options.quick):
+            failed += run_tests(directory, [f"--numprocesses={options.processes}", "--dist=loadfile", *tests])
         unlisted = differences.find_unlisted(failed, listed)
         if unlisted and retry.refusal(unlisted) is None and not run_tests(directory, unlisted):
             retry.record(unlisted)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-PUBLIC = (
+UNIT = (
     "tests/unit/app",
     "tests/unit/cli",
     "tests/unit/client",
@@ -14,6 +14,8 @@ PUBLIC = (
     "tests/unit/worker/test_*.py",
     "tests/unit/test_config.py",
     "tests/unit/test_errors.py",
+)
+INTEGRATION = (
     "tests/repo/test_examples.py",
     "tests/combination",
     "tests/integration/conformance/test_clients.py",
@@ -34,11 +36,17 @@ DEVELOPMENT_TOOLS = ("bench", "cluster_commands", "demo", "tcp_proxy", "torture"
 """These modules of ``tests/integration/cluster`` test the release's tools and packaging instead of tq."""
 
 
-def select(checkout: Path, *, quick: bool) -> list[str]:
-    """Return the pytest arguments that select the tests in a release's checkout."""
-    arguments = ["-m", "not slow and not hypothesis"] if quick else []
-    arguments += [f"--ignore-glob=tests/integration/cluster*/test_{name}.py" for name in DEVELOPMENT_TOOLS]
-    for pattern in QUICK if quick else PUBLIC:
+def select(checkout: Path, *, quick: bool) -> list[list[str]]:
+    """Return the arguments of each pytest run in a release's checkout."""
+    if quick:
+        return [["-m", "not slow and not hypothesis", *_expand(checkout, QUICK)]]
+    # The worker's unit tests set environment variables that real workers must not inherit.
+    return [_expand(checkout, UNIT), _expand(checkout, INTEGRATION)]
+
+
+def _expand(checkout: Path, patterns: tuple[str, ...]) -> list[str]:
+    arguments = [f"--ignore-glob=tests/integration/cluster*/test_{name}.py" for name in DEVELOPMENT_TOOLS]
+    for pattern in patterns:
         paths = sorted(str(path.relative_to(checkout)) for path in checkout.glob(pattern))
         if not paths:
             print(f"the release has no {pattern}")

@@ -37,6 +37,14 @@ queues, and an error excludes a result.
 """
 
 
+def constrain_limits(task: Any) -> None:
+    """Keep a task within two keyed limits, which a schema cannot express."""
+    if isinstance(task, dict) and task.get("limits"):
+        task["limits"] = task["limits"][:1]
+        task.pop("rate_key", None)
+        task.pop("rate", None)
+
+
 def constrain_signal(body: dict[str, Any]) -> None:
     """Apply the rules of ``send_signal`` that its schema cannot express: one receiver, and one form of the value."""
     body.pop("idempotency_key", None)
@@ -86,6 +94,7 @@ def test_operation_conforms_to_the_openapi_document(
         for document in documents:
             if isinstance(document, dict) and mode is GenerationMode.POSITIVE:
                 document.pop(CONSTRAINED_FIELDS.get(name), None)
+                constrain_limits(document.get("start") or document)
                 document.pop("wait", None)  # No task finishes, so waiting would only slow the test.
         if name == "send_signal" and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
             case.body = case.body if isinstance(case.body, dict) else {}
