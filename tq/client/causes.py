@@ -33,9 +33,15 @@ def facts_of(explanation: Explanation) -> ExplainFacts:
 
 
 def find_subject(explanation: Explanation) -> Explanation:
-    """Return the item that needs the user's attention: a task that has failed, or else its root cause."""
+    """Return the item that needs the user's attention: a failed task, the first that a limit blocks, or the cause."""
     has_failed = explanation.facts.get("state") in FINAL_STATE_NAMES and explanation.facts["state"] != "completed"
-    return explanation.causes[-1] if explanation.causes and not has_failed else explanation
+    chain = [explanation] if has_failed else [explanation, *explanation.causes]
+    return next((item for item in chain if "limit" in item.facts), chain[-1])
+
+
+def select_decisive(causes: list[Explanation]) -> list[Explanation]:
+    """Return the root cause, and the tasks that wait for it through a limit."""
+    return [cause for cause in causes if cause is causes[-1] or "limit" in cause.facts]
 
 
 def describe_cause(cause: Explanation) -> str:
@@ -43,7 +49,7 @@ def describe_cause(cause: Explanation) -> str:
 
 
 def describe_with_root_cause(explanation: Explanation) -> str:
-    return ". Cause: ".join([explanation.why, *map(describe_cause, explanation.causes[-1:])])
+    return ". Cause: ".join([explanation.why, *map(describe_cause, select_decisive(explanation.causes))])
 
 
 def _find_cause(explain: Explain, facts: ExplainFacts, seen: set[str]) -> Operation[Explanation | None]:
@@ -62,14 +68,16 @@ def _find_cause(explain: Explain, facts: ExplainFacts, seen: set[str]) -> Operat
 
 
 def _needed_ids(facts: ExplainFacts) -> list[str]:
-    """Return the IDs of the items that a task or group is waiting for, or whose failure ended it."""
+    """Return the IDs of the items that a task or group waits for, that hold its limit, or whose failure ended it."""
     match facts:
         case {"skipped_by": row}:
             rows = [row]
         case {"state": "dead"}:
             rows = facts.get("failed_members", [])
         case {"state": "completed"}:
-            rows = facts.get("hooks", [])
+            return [id for id, _type, state in facts.get("hooks", ()) if state != "completed"]
+        case {"limit": limit}:
+            return limit.get("held_by", [])
         case _:
             rows = facts.get("waits_for", [])
     return [id for id, *_ in rows]

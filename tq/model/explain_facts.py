@@ -22,7 +22,7 @@ class LimitFacts(TypedDict, Generic[IdT], total=False):
     value: str | int | None  # The key, the queue's setting, a named limit's value, or a batch's number of items.
     most: int | None  # The number of slots that a concurrency key has, or the size of a full batch.
     running: int
-    held_by: list[IdT]  # Some of the tasks that hold the key.
+    held_by: list[IdT]  # Some of the tasks that hold the key or a slot.
     rate: str
     opens_in_ms: int
     limit: str  # The name of a named limit.
@@ -52,7 +52,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     unread_signals: int
     snooze_error: str  # The exception from which the latest run raised ``Snooze``.
-    hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks that has not completed.
+    hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks.
 
     # A waiting or skipped task.
     waits_for: list[list[Any]]  # [id, condition, state] of each dependency, or [id, state] of each group member.

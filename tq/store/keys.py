@@ -477,6 +477,11 @@ def batch_carrier(first_fence: int) -> bytes:
     return b"lb" + U64.pack(first_fence)
 
 
+def unpack_charge_task(key: bytes) -> bytes:
+    """Return the task's ID in a key from ``charge``."""
+    return key[len(charges()) : -U32.size]
+
+
 def unpack_charge_number(key: bytes) -> int:
     """Return the number in a key from ``charge``."""
     return int.from_bytes(key[-U32.size :])

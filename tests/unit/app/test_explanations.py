@@ -1,6 +1,7 @@
 """Explanations lead to the root cause, and problems are ranked by their effect."""
 
 import pytest
+import trio
 
 from tests.unit.broker.authn.guarded import ADMIN
 from tq import App, Fatal, Finished, Snooze, WaitTimeout, group, step
@@ -59,6 +60,22 @@ def test_completed_task_leads_to_its_failed_hook_until_that_completes():
         app.client.retry(hook.facts["id"])
         broker.advance(5)
         assert handle.explain().causes == []
+        assert handle.explain().facts["hooks"] == [[hook.facts["id"], hook.facts["type"], "completed"]]
+
+
+def test_wait_for_a_slot_leads_to_the_task_that_holds_it():
+    app = App()
+    slots = app.limit("slots", concurrency=1)
+
+    @app.task(limits=[slots.per(lambda tenant: tenant)])
+    async def hang(tenant: str) -> None:
+        await trio.sleep_forever()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        _other, holder, blocked = [hang.submit(tenant) for tenant in ("a", "b", "b")]
+        broker.advance(5)
+        assert [cause.facts["id"] for cause in blocked.explain().causes] == [holder.id]
 
 
 @pytest.mark.parametrize(

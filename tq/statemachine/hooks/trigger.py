@@ -21,6 +21,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
+from tq import limits
 from tq.model.enums import NO_FAILURE, STATE_NAMES
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
@@ -31,6 +32,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
+_UUID_TIME_BYTES: Final = 6
 _UUID_VERSION: Final = 0x70
 _UUID_VARIANT: Final = 0x80
 
@@ -68,14 +70,18 @@ def awaits_hook(ctx: ApplyContext, id: bytes) -> bool:
     )
 
 
-def list_submitted(txn: ReadTxn, id: bytes) -> list[bytes]:
-    """Return the IDs of the hook tasks that still retain this task."""
-    consumers = inputs.list_consumers(txn, id, inputs.SCANNED_MAX)
-    return [consumer for consumer in consumers if txn.get(Table.KEYS, keys.watched_by(consumer)) == id]
+def list_submitted(txn: ReadTxn, task: Task) -> list[bytes]:
+    """Return the IDs of the task's hooks."""
+    consumers = inputs.list_consumers(txn, task.id, inputs.SCANNED_MAX)
+    ids = [consumer for consumer in consumers if txn.get(Table.KEYS, keys.watched_by(consumer)) == task.id]
+    # A completed hook no longer retains the task, but its ID starts with the time at which the task finished.
+    prefix = keys.watched_by(task.ended_ms.to_bytes(_UUID_TIME_BYTES))
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), limits.BATCH_TASKS_MAX) if task.ended_ms else []
+    return list(dict.fromkeys(ids + [key[-limits.ID_BYTES :] for key, watched_id in rows if watched_id == task.id]))
 
 
 def _new_id(ctx: ApplyContext, watched_id: bytes) -> bytes:
     """Return a UUIDv7 that is the same on all nodes."""
     bits = blake2b(watched_id + keys.POSITION.pack(*ctx.next_position()), digest_size=10).digest()
     marked = bytes((_UUID_VERSION | bits[0] & 0x0F, bits[1], _UUID_VARIANT | bits[2] & 0x3F))
-    return ctx.time_ms.to_bytes(6) + marked + bits[3:]
+    return ctx.time_ms.to_bytes(_UUID_TIME_BYTES) + marked + bits[3:]

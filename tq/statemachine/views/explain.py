@@ -5,6 +5,7 @@ The sentence is for users, so it uses public option names such as ``expires_in``
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final, cast
 
 from tq import limits
@@ -31,6 +32,7 @@ from tq.statemachine.views.awaited_by import add_awaited_by
 from tq.statemachine.views.explain_pending import describe_limit_wait, describe_pause, explain_pending
 from tq.statemachine.views.failures import find_last_error
 from tq.statemachine.views.group_view import explain_group
+from tq.statemachine.views.limit_views import list_slot_holders
 from tq.statemachine.views.task_view import queue_and_type, task_view
 from tq.statemachine.workflows import dependency_edges, group
 from tq.store import keys
@@ -113,21 +115,24 @@ def explain(
         sentence += f"; it was snoozed after {error}"
     elif state is State.SCHEDULED:
         sentence = _add_last_error(sentence, facts)
+    limit = facts.get("limit", {})
+    if limit.get("name") == "named" and "opens_in_ms" not in limit:
+        holders = filter(is_visible, list_slot_holders(txn, limit["limit"], limit["key"]))
+        limit["held_by"] = list(islice(holders, LISTED_TASKS_MAX))
     return sentence + _explain_hooks(txn, task, facts, is_visible), facts
 
 
 def _explain_hooks(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck) -> str:
-    """Return a clause about a hook of the task that has not completed, or an empty string."""
-    for id in trigger.list_submitted(txn, task.id)[:LISTED_TASKS_MAX]:
+    """Add the task's hooks to ``facts``, and return a clause about one that has not completed, if any."""
+    for id in trigger.list_submitted(txn, task)[:LISTED_TASKS_MAX]:
         if (is_visible is None or is_visible(id)) and (raw := txn.get(Table.TASKS, id)) is not None:
             hook = t.unpack(id, raw)
-            if hook.state is not State.COMPLETED:
-                _queue, type_ = queue_and_type(txn, hook)
-                facts.setdefault("hooks", []).append([id, type_, hook.state.name.lower()])
-    if "hooks" not in facts:
-        return ""
-    id, type_, state = facts["hooks"][0]
-    return f"; its hook {type_!r} (task {id.hex()}) is {state}"
+            _queue, type_ = queue_and_type(txn, hook)
+            facts.setdefault("hooks", []).append([id, type_, hook.state.name.lower()])
+    for id, type_, state in facts.get("hooks", ()):
+        if state != "completed":
+            return f"; its hook {type_!r} (task {id.hex()}) is {state}"
+    return ""
 
 
 def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:

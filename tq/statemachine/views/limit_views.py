@@ -9,7 +9,7 @@ from tq.model.named_limits import LimitKeyView, LimitState, LimitUse, LimitValue
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.gated_lanes import GatedLane
 from tq.statemachine.limits.gates import Gates
-from tq.statemachine.limits.limit_index import LimitIndex
+from tq.statemachine.limits.limit_index import Charge, LimitIndex
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit
 from tq.statemachine.limits.step_requests import find_first_request
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
@@ -21,6 +21,7 @@ from tq.store.txn import ReadTxn
 
 KEYS_LISTED_MAX: Final = 20
 _KEYS_READ_MAX: Final = 100  # The index ranks keys only roughly, so more are read than listed.
+_CHARGES_READ_MAX: Final = 1_000
 _SAMPLED_MAX: Final = 8  # The lanes and keys whose first task is read to find the oldest wait.
 
 
@@ -65,6 +66,17 @@ def find_obstacle(txn: ReadTxn, task: Task, now_ms: int) -> Obstacle | None:
     return Obstacle(
         use, limit.value, known_start_ms, limit.paused_until_ms > now_ms, is_outranked, limit.running, step, limit.error
     )
+
+
+def list_slot_holders(txn: ReadTxn, name: str, key: str | None) -> list[bytes]:
+    """Return tasks that hold a slot of a concurrency limit, starting with the one that has held it longest."""
+    rows = txn.scan(Table.KEYS, keys.charges(), keys.prefix_end(keys.charges()), _CHARGES_READ_MAX)
+    held = []
+    for row_key, raw in rows:
+        charge = Charge.unpack(raw)
+        if charge.charged_ms is not None and any((use.name, use.key) == (name, key) for use in charge.uses):
+            held.append((charge.charged_ms, keys.unpack_charge_task(row_key)))
+    return list(dict.fromkeys(id for _charged_ms, id in sorted(held)))
 
 
 def list_limits(txn: ReadTxn, now_ms: int) -> list[LimitView]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 import anyio
 
 from tq.client.async_client import AsyncClient
-from tq.client.causes import facts_of
+from tq.client.causes import facts_of, select_decisive
 from tq.client.models import TaskInfo
 from tq.model.enums import FINAL_STATE_NAMES, NO_PARTS, PART_RESULT, STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
@@ -63,7 +63,7 @@ async def load_page(
     return {
         "group": group,
         "explanation": strip_state(group.state, explanation.why),
-        "causes": explanation.causes,
+        "causes": select_decisive(explanation.causes),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],

@@ -107,7 +107,7 @@ def _describe_activity(overview: Overview, metrics: Metrics) -> str:
     if metrics.oldest_queue:
         backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
     elif any(queue.pending_total and queue.settings.paused is None for queue in overview.queues):
-        backlog = "Some tasks are waiting for their key's quota."
+        backlog = "No tasks are waiting for a worker."
     else:
         backlog = "Only paused queues have pending tasks." if metrics.pending else "No tasks are pending."
     if metrics.completed_per_s:

@@ -12,7 +12,7 @@ import anyio
 import attrs
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
-from tq.client.causes import facts_of, find_subject
+from tq.client.causes import facts_of, find_subject, select_decisive
 from tq.client.filters import Filters
 from tq.client.models import TaskInfo
 from tq.errors import InvalidRequest, NotFound
@@ -132,7 +132,7 @@ async def show_task(page: PageRequest) -> Response:
         task=task,
         explanation=strip_state(task.state, facts.get("summary") or legacy_text.read_summary(explanation.why)),
         payload_text=get_editable_payload(task),
-        causes=explanation.causes,
+        causes=select_decisive(explanation.causes),
         snooze_error=facts.get("snooze_error"),
         tree=await task_tree.load_tree(
             client, explanation, [row.step for row in step_table.rows] if step_table else ()

@@ -39,7 +39,7 @@ class Node:
 
 
 async def load_tree(client: AsyncClient, explanation: Explanation, steps: Sequence[StepInfo]) -> Node | None:
-    """Return the tree below a task, or None if it contains no other task. Completed items are not expanded."""
+    """Return the tree below a task, or None if it has only steps that ran. Completed items are not expanded."""
     root, seen = _node_of(explanation), {explanation.facts["id"]}
     unexpanded = deque([(root, facts_of(explanation))])
     while unexpanded and len(seen) < FETCHED_MAX:
@@ -53,13 +53,15 @@ async def load_tree(client: AsyncClient, explanation: Explanation, steps: Sequen
         found = await gather(*[partial(_explain, client, id) for id in fetched_ids])
         related = {item.facts["id"]: item for item in found if item is not None}
         own_steps = [_node_of_step(step) for step in steps if step.kind == "step"]
+        if step_name := facts.get("limit", {}).get("step"):  # The step has no record before it starts.
+            own_steps.append(Node(f"step {step_name}", "waiting", f"needs the limit {facts['limit']['limit']}"))
         node.children = sorted([*map(_node_of, related.values()), *own_steps], key=_rank)[:CHILDREN_MAX]
         total = facts["members"]["total"] if "members" in facts else len(ids) + len(own_steps)
         node.omitted_count = max(0, total - len(node.children))
         unexpanded += [
             (child, facts_of(related[child.id])) for child in node.children if child.id and child.state != "completed"
         ]
-    return root if len(seen) > 1 else None
+    return root if len(seen) > 1 or (root.children and "limit" in explanation.facts) else None
 
 
 def _list_related(facts: ExplainFacts, steps: Sequence[StepInfo]) -> list[str]:
@@ -83,7 +85,7 @@ def _node_of(explanation: Explanation) -> Node:
 
 def _node_of_step(step: StepInfo) -> Node:
     state = "waiting" if step.outcome is None else STATES_BY_OUTCOME[step.outcome]
-    return Node(step.name, state, "" if step.error is None else AttemptError.decode(step.error).summary)
+    return Node(f"step {step.name}", state, "" if step.error is None else AttemptError.decode(step.error).summary)
 
 
 def _rank(node: Node) -> tuple[bool, bool]:
