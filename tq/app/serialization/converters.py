@@ -9,12 +9,14 @@ from __future__ import annotations
 import enum
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain, islice, repeat
 from typing import Any, Final, NamedTuple
 
 from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, json_type_name, short_repr, with_article
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
+from tq.app.serialization.passive_classes import is_passive_dataclass
 from tq.app.serialization.pydantic_models import iter_dumps, load_model
 from tq.app.serialization.roundtrip import find_difference
 
@@ -24,6 +26,9 @@ TAG_PREFIX: Final = "tq:"
 """
 ENTRIES_TAG: Final = TAG_PREFIX + "entries"
 SCALAR_TYPES: Final = (str, int, float, bool, NONE)
+_ONLY_STR: Final = frozenset({str})
+_ONLY_LIST: Final = frozenset({list})
+_ONLY_DICT: Final = frozenset({dict})
 
 
 class Converter:
@@ -45,6 +50,18 @@ class Converter:
         """Return the value that ``to_json`` converted to ``data``. Raises ``ConversionError``."""
         raise NotImplementedError
 
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        """Return whether all values are JSON of the declared type already, and need no conversion in either direction.
+
+        Containers check the items of all their values together, so that the loops run in C. False is always safe.
+        ``is_parsed`` means that the values come from the JSON parser, so their untyped parts need no check.
+        """
+        return self.passthrough_types.issuperset(map(type, values))
+
+    def to_exact_json(self, values: list[Any]) -> list[Any] | None:
+        """Convert values that certainly read back unchanged. Return None if they need ``to_json`` and a round trip."""
+        return values if self.are_plain(values, is_parsed=False) else None
+
 
 class UntypedConverter(Converter):
     """The converter for values without a type hint. It accepts only values that JSON represents exactly."""
@@ -59,6 +76,13 @@ class UntypedConverter(Converter):
 
     def from_json(self, data: Any) -> Any:
         return data
+
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        return (
+            is_parsed
+            or SCALARS.issuperset(map(type, values))
+            or not any(map(find_problem, [value for value in values if value.__class__ not in SCALARS]))
+        )
 
 
 class ScalarConverter(Converter):
@@ -79,7 +103,7 @@ class ScalarConverter(Converter):
         if int in types:
             types.add(bool)
         self._accepted = tuple(types)
-        self.has_floats = float in types
+        self._types = frozenset(types)
         # These classes need no further check. A float does, because JSON cannot represent NaN or infinity.
         self.passthrough_types = frozenset(types - {float})
 
@@ -95,10 +119,18 @@ class ScalarConverter(Converter):
             return data
         raise ConversionError(f"must be {self._name}, not {json_type_name(data)} ({short_repr(data)})")
 
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        types = set(map(type, values))
+        if not types <= self._types:
+            return False
+        if float not in types:
+            return True
+        return all(map(math.isfinite, values if len(types) == 1 else [v for v in values if v.__class__ is float]))
+
 
 def to_builtin_scalar(value: Any) -> Any:
     """Convert an instance of a ``str``, ``int`` or ``float`` subclass to its base class. Rejects NaN and infinity."""
-    if value.__class__ in SCALARS:
+    if value.__class__ in SCALARS or (value.__class__ is float and math.isfinite(value)):
         return value
     # The base class's methods are called directly, because a subclass such as an enum may override them.
     if isinstance(value, float):
@@ -233,10 +265,27 @@ class SequenceConverter(Converter):
         _check_json_type(data, list, self._name)
         return self._factory(self._convert_items(self._item.from_json, data))
 
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        return (
+            self._factory is list
+            and _ONLY_LIST.issuperset(map(type, values))
+            and self._item.are_plain(list(chain.from_iterable(values)), is_parsed)
+        )
+
+    def to_exact_json(self, values: list[Any]) -> list[Any] | None:
+        if self._factory is not list or not _ONLY_LIST.issuperset(map(type, values)):
+            return None
+        items = list(chain.from_iterable(values))
+        converted = self._item.to_exact_json(items)
+        if converted is None:
+            return None
+        remaining = iter(converted)
+        return values if converted is items else [list(islice(remaining, len(value))) for value in values]
+
     def _convert_items(self, convert: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
         """Convert each item. An error gets the item's index added to its location."""
         # Skip the loop if no item has a class that needs conversion.
-        if set(map(type, items)) <= self._item.passthrough_types:
+        if self._item.passthrough_types.issuperset(map(type, items)):
             return list(items)
         converted: list[Any] = []
         try:
@@ -307,10 +356,13 @@ class MappingConverter(Converter):
         self._name = name
         self._factory = factory
         self._key = key
+        self._plain_keys = key.passthrough_types & _ONLY_STR
         self._item = item
 
     def to_json(self, value: Any) -> Any:
         """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""
+        if self._is_flat(value):
+            return value.copy()
         _check_instance(value, Mapping, self._name)
         rows = self._convert_entries(self._key.to_json, self._item.to_json, value.items())
         return (
@@ -319,6 +371,8 @@ class MappingConverter(Converter):
 
     def from_json(self, data: Any) -> Any:
         """Build the mapping from a JSON object, or from the tagged list of pairs that is used for non-string keys."""
+        if self._factory is None and self._is_flat(data):
+            return data.copy()
         _check_json_type(data, dict, self._name)
         rows: Any = data.items()
         if len(data) == 1 and data.get(ENTRIES_TAG).__class__ is list:
@@ -327,6 +381,24 @@ class MappingConverter(Converter):
                 raise ConversionError(f"must be a list of [key, value] pairs to match {self._name}", f".{ENTRIES_TAG}")
         entries = dict(self._convert_entries(self._key.from_json, self._item.from_json, rows))
         return entries if self._factory is None else self._factory(entries)
+
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        if self._factory is not None or not _ONLY_DICT.issuperset(map(type, values)):
+            return False
+        keys = list(chain.from_iterable(values))
+        return (
+            self._plain_keys.issuperset(map(type, keys))
+            and ENTRIES_TAG not in keys
+            and self._item.are_plain(list(chain.from_iterable(map(dict.values, values))), is_parsed)
+        )
+
+    def _is_flat(self, value: Any) -> bool:
+        """Return whether a value is a dict of scalars that need no conversion."""
+        return (
+            value.__class__ is dict
+            and self._plain_keys.issuperset(map(type, value))
+            and self._item.passthrough_types.issuperset(map(type, value.values()))
+        )
 
     def _convert_entries(
         self, convert_key: Callable[[Any], Any], convert_item: Callable[[Any], Any], rows: Iterable[tuple[Any, Any]]
@@ -375,13 +447,26 @@ class RecordConverter(Converter):
         self._init_fields = [field for field in fields if field.argument is not None]
         self._post_init_fields = [field for field in fields if field.argument is None]
         self._names = {field.name for field in fields}
+        self._passive_types = frozenset({cls} if fields and is_passive_dataclass(cls) else ())
+
+    def to_exact_json(self, values: list[Any]) -> list[Any] | None:
+        if not self._passive_types.issuperset(map(type, values)):
+            return None
+        columns = {}
+        for name, _, _, converter in self._init_fields:
+            column = converter.to_exact_json(list(map(getattr, values, repeat(name), repeat(_MISSING))))
+            if column is None:
+                return None
+            columns[name] = column
+        return list(map(dict, map(zip, repeat(columns), zip(*columns.values(), strict=True))))
 
     def to_json(self, value: Any) -> Any:
         """Return the instance's fields as a JSON object.
 
         A field with ``init=False`` is included only if rebuilding the instance gives that field a different value.
         """
-        _check_instance(value, self._cls, self._cls.__name__)
+        if value.__class__ is not self._cls:
+            _check_instance(value, self._cls, self._cls.__name__)
         data: dict[str, Any] = {}
         for name, _, _, converter in self._init_fields:
             field_value = getattr(value, name)
@@ -401,7 +486,7 @@ class RecordConverter(Converter):
     def from_json(self, data: Any) -> Any:
         """Build an instance from a JSON object, and then set the ``init=False`` fields that it contains."""
         _check_json_type(data, dict, self._cls.__name__)
-        if not data.keys() <= self._names:
+        if not self._names.issuperset(data):
             raise _unknown_fields_error(data, self._names, self._cls)
         arguments: dict[Any, Any] = {}
         for name, argument, is_required, converter in self._init_fields:

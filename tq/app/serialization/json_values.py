@@ -82,7 +82,7 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
 
 def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
     """Return the location and reason of the first item that JSON would not preserve, or None."""
-    if set(map(type, items)) <= SCALARS:
+    if SCALARS.issuperset(map(type, items)):
         return None
     for index, item in enumerate(items):
         problem = find_problem(item, depth + 1)
@@ -100,7 +100,7 @@ def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None
                 f"the dict key {short_repr(key)} is not a string. Declare the key type in the type hint, as in "
                 f"`dict[{key.__class__.__name__}, ...]`",
             )
-    if set(map(type, entries.values())) <= SCALARS:
+    if SCALARS.issuperset(map(type, entries.values())):
         return None
     for key, item in entries.items():
         problem = find_problem(item, depth + 1)

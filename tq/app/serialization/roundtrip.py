@@ -9,6 +9,7 @@ import enum
 import uuid
 from collections.abc import Callable, Mapping, Set
 from functools import lru_cache
+from operator import is_
 from typing import Any, Final
 
 import attrs
@@ -104,8 +105,8 @@ def _comparison_key(value: Any) -> Any:
 def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem | None:
     """Return the first difference between the named attributes of an object and its deserialized copy, or None."""
     for name in names:
-        problem = find_difference(getattr(original, name, _MISSING), getattr(restored, name, _MISSING))
-        if problem is not None:
+        value, restored_value = getattr(original, name, _MISSING), getattr(restored, name, _MISSING)
+        if value is not restored_value and (problem := find_difference(value, restored_value)) is not None:
             return Problem(f".{name}{problem.location}", problem.reason)
     return None
 
@@ -114,6 +115,8 @@ def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | 
     """Return the first difference between a sequence and its deserialized copy, or None."""
     if len(original) != len(restored):
         return Problem("", f"{len(original)} items would be deserialized as {len(restored)}")
+    if all(map(is_, original, restored)):
+        return None
     for index, (item, restored_item) in enumerate(zip(original, restored, strict=True)):
         problem = find_difference(item, restored_item)
         if problem is not None:
@@ -125,6 +128,8 @@ def _compare_entries(original: Mapping[Any, Any], restored: Mapping[Any, Any]) -
     """Compare two mappings entry by entry, which also checks that their order is preserved."""
     if len(original) != len(restored):
         return Problem("", f"{len(original)} entries would be deserialized as {len(restored)}")
+    if all(map(is_, original, restored)) and all(map(is_, original.values(), restored.values())):
+        return None
     for (key, item), (restored_key, restored_item) in zip(original.items(), restored.items(), strict=True):
         if find_difference(key, restored_key) is not None:
             return Problem("", f"the key {short_repr(key)} would change when it is deserialized")

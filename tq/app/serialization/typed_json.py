@@ -1,7 +1,8 @@
 """Builds the converter that translates values to and from JSON according to a type hint.
 
 Each hint becomes a tree of converters (see ``converters``), once per task. Scalars such as ``str`` and ``int | None``
-pass through after a check of their class. Untyped values must be plain JSON (see ``json_values``).
+pass through after a check of their class. So do lists and dicts of them, and the fields of dataclasses that only store
+them (see ``passive_classes``). Untyped values must be plain JSON (see ``json_values``).
 
 Every other value is deserialized immediately after it is serialized, exactly as the receiver would do it, and compared
 with the original. This is necessary because the constructors of user classes can do anything. A value that would change
@@ -23,7 +24,6 @@ import dataclasses
 import datetime
 import enum
 import inspect
-import math
 import sys
 import typing
 from functools import partial
@@ -116,46 +116,26 @@ class RoundTripConverter(Converter):
         return data
 
 
-class FlatContainerConverter(Converter):
-    """A fast path for a list of scalars, or a dict of scalars with string keys. Other values go to the fallback."""
+class PlainFirstConverter(Converter):
+    """A fast path for plain JSON of the declared type, and dataclasses of it. Other values go to ``verified``."""
 
-    def __init__(self, cls: type, scalar: ScalarConverter, fallback: Converter) -> None:
-        # The container's class, which is ``list`` or ``dict``.
-        self._cls = cls
-        # The classes of the items that need neither conversion nor checking.
-        self._item_types = scalar.passthrough_types
-        # Whether floats are allowed too. They must be checked, because JSON has no NaN or infinity.
-        self._has_floats = scalar.has_floats
-        self._fallback = fallback
-
-    def _is_flat(self, value: Any) -> bool:
-        """Return whether the value is already valid JSON of the declared type."""
-        if value.__class__ is not self._cls:
-            return False
-        items: Any = value
-        if self._cls is dict:
-            if not set(map(type, items)) <= _ONLY_STR:
-                return False
-            items = items.values()
-        item_types = set(map(type, items))
-        # Floats need an extra check, because JSON cannot represent NaN or infinity.
-        if float in item_types and self._has_floats:
-            item_types.remove(float)
-            return item_types <= self._item_types and all(map(math.isfinite, items))
-        return item_types <= self._item_types
+    def __init__(self, converter: Converter, verified: Converter) -> None:
+        self._converter = converter
+        self._verified = verified
 
     def to_json(self, value: Any) -> Any:
-        return value if self._is_flat(value) else self._fallback.to_json(value)
+        exact = self._converter.to_exact_json([value])
+        return self._verified.to_json(value) if exact is None else exact[0]
 
     def from_json(self, data: Any) -> Any:
-        return data if self._is_flat(data) else self._fallback.from_json(data)
+        return data if self._converter.are_plain((data,), is_parsed=True) else self._verified.from_json(data)
 
 
 def build_converter(hint: Any) -> Converter:
     """Return the converter that translates values of a type hint to and from JSON.
 
-    Except for scalars and untyped values, the converter verifies that each value reads back unchanged. A list of
-    scalars, or a dict of scalars with string keys, gets a fast path that skips conversion.
+    Except for scalars and untyped values, the converter verifies that each value reads back unchanged. Lists, dicts
+    and passive dataclasses that contain only plain JSON skip that check.
 
     Raises ``ConversionError`` if the type cannot be serialized, or ``UnresolvedTypeError`` for an undefined name.
     """
@@ -164,13 +144,8 @@ def build_converter(hint: Any) -> Converter:
     if isinstance(converter, (UntypedConverter, ScalarConverter)):
         return converter
     verified = RoundTripConverter(converter, is_recursive=builder.is_recursive)
-    hint = unwrap_hint(hint)
-    args = [unwrap_hint(arg) for arg in get_args(hint)]
-    container = _FLAT_CONTAINERS.get((get_origin(hint), len(args)))  # `list`, `dict` or None.
-    if container is not None:
-        *key_types, item_type = args  # A list has no key type.
-        if item_type in SCALAR_TYPES and key_types in ([], [str]):
-            return FlatContainerConverter(container, ScalarConverter([item_type]), verified)
+    if isinstance(converter, (SequenceConverter, MappingConverter, OptionalConverter, RecordConverter)):
+        return PlainFirstConverter(converter, verified)
     return verified
 
 
@@ -470,12 +445,6 @@ _BUILDERS: Final[tuple[tuple[abc.Callable[[Any], bool], abc.Callable[[Any, Any, 
 
 _QUALIFIERS: Final = (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar)
 _SCALARS_SET: Final = frozenset(SCALAR_TYPES)
-_ONLY_STR: Final = frozenset({str})
-_FLAT_CONTAINERS: Final[dict[tuple[Any, int], type]] = {
-    (list, 1): list, (abc.Sequence, 1): list, (abc.Iterable, 1): list, (abc.Collection, 1): list,
-    (dict, 2): dict, (abc.Mapping, 2): dict,
-}  # fmt: skip
-"""Maps ``(declared type, number of type arguments)`` to the class that needs no conversion if it holds scalars."""
 
 
 def _advice_for_type(cls: Any) -> str:

@@ -18,7 +18,7 @@ import enum
 import threading
 import types
 import typing
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import Any, Final, get_args, get_origin
 
@@ -51,6 +51,9 @@ class OptionalConverter(Converter):
 
     def from_json(self, data: Any) -> Any:
         return None if data is None else self._inner.from_json(data)
+
+    def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
+        return self._inner.are_plain([value for value in values if value is not None], is_parsed)
 
 
 class UnionConverter(Converter):
