@@ -208,8 +208,7 @@ def require_plain(value: object) -> None:
     if type(value) in _ALWAYS_PLAIN:
         return
     pending = [value]
-    while pending:
-        item = pending.pop()
+    for item in pending:  # The list grows during the loop.
         kind = type(item)
         if kind in _ALWAYS_PLAIN:
             continue

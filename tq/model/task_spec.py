@@ -311,16 +311,15 @@ def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int
     ``format_by_option`` gives the format that each option needs, if that is above 1. An invalid task fits any format,
     because it is rejected when the entry is applied.
 
-    For speed, a task's options are decoded only if the bytes after its ID contain the encoded number of such an option
-    (``_NEWER_OPTION_MARKERS``). Those bytes rarely occur in names, numbers or JSON.
+    The options of large tasks are found by skipping their payloads. In a batch of small tasks, it is faster to search
+    for the encoded numbers of such options (``_NEWER_OPTION_MARKERS``), which rarely occur in names, numbers or JSON.
     """
     with_options = [raw for raw in encoded_tasks if raw[:1] not in _FIRST_BYTES_WITHOUT_OPTIONS]
-    if not with_options:
-        return 1
+    if len(with_options) <= 1:
+        return _format_of(with_options[0], format_by_option) if with_options else 1
+    if sum(map(len, with_options)) > _SEARCHED_TASK_BYTES_MAX * len(with_options):
+        return max([_format_of(raw, format_by_option) for raw in with_options])
     after_ids = b"".join([raw[_ID_END:] for raw in with_options])
-    # One regular expression is faster for a single small task, and one search per marker is faster for a batch.
-    if len(after_ids) <= _PATTERN_SEARCH_BYTES_MAX and _NEWER_OPTION_PATTERN.search(after_ids) is None:
-        return 1
     markers = [marker for marker in _NEWER_OPTION_MARKERS if after_ids.find(marker) >= 0]  # `in` takes twice as long
     candidates = {raw for marker in markers for raw in with_options if raw.find(marker, _ID_END) > 0}
     return max([_format_of(raw, format_by_option) for raw in candidates], default=1)
@@ -736,7 +735,7 @@ def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
             options = raw[_options_at(raw) :]
         else:
             _fields, options = fields_and_options
-        if not any(marker in options for marker in _NEWER_OPTION_MARKERS):
+        if options == JSON_OPTIONS or _NEWER_OPTION_PATTERN.search(options) is None:
             return 1
         if fields_and_options is None:
             _fields, options = _split_options(raw)  # This also validates the leading fields.
@@ -857,7 +856,7 @@ _ID_AND_ARRAY_HEADER_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
 _ID_END = 18  # The earliest offset after the ID: two headers and 16 bytes.
 _NEWER_OPTION_MARKERS = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
 _NEWER_OPTION_PATTERN = re.compile(b"|".join(map(re.escape, _NEWER_OPTION_MARKERS)))
-_PATTERN_SEARCH_BYTES_MAX = 512
+_SEARCHED_TASK_BYTES_MAX = 256
 _new_tuple = tuple.__new__
 _DEFAULT = Spec(bytes(limits.ID_BYTES), "", b"")
 FIELD_OF: Final = {number: at for at, (number, _check, _pack) in enumerate(_OPTIONS, 5)}

@@ -12,7 +12,7 @@ from tq.raft.log.voter_lists import is_membership_entry
 from tq.raft.snapshot_incoming import IncomingSnapshot
 
 
-@attrs.frozen
+@attrs.define  # A frozen class takes three times as long to create.
 class Entry:
     """A committed entry.
 

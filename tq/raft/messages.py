@@ -67,7 +67,7 @@ class Vote:
     term: int
 
 
-@attrs.frozen
+@attrs.define  # This and Ack are frequent, and a frozen class takes three times as long to create.
 class Append:
     """Raft's AppendEntries request. Without entries, it is a heartbeat that also checks the follower's log position.
 
@@ -88,7 +88,7 @@ class Append:
     entries: tuple[tuple[int, bytes], ...]
 
 
-@attrs.frozen
+@attrs.define
 class Ack:
     """A response that the log matches the leader's and is synced up to ``matched_index``. It also serves as a
     keepalive.

@@ -63,7 +63,7 @@ class ClaimedTask(NamedTuple):
         return cls(*row[: len(cls._fields)])
 
 
-@attrs.frozen
+@attrs.define  # A frozen class takes three times as long to create.
 class ApplyResult:
     """The responses and effects of one log entry.
 

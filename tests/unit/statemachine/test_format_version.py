@@ -125,6 +125,15 @@ def test_format_1_log_replays_identically() -> None:
     assert [d.state(n) for n in (4, 6, 8)] == ["completed"] * 3
 
 
+@pytest.mark.parametrize("count", [0, 3])
+@pytest.mark.parametrize("repeats", [0, 4, 400])
+def test_format_depends_on_options_and_not_on_payloads(count: int, repeats: int) -> None:
+    spec = task_spec.Spec(id_of(1), "t", bytes(range(256)) * repeats, content_type="application/json")
+    plain, ordered = task_spec.encode(spec), task_spec.encode(spec._replace(order_key="a"))
+    assert task_spec.format_of([plain] * (count + 1)) == 1
+    assert task_spec.format_of([plain] * count + [ordered]) == task_spec.FIRST_FORMAT[task_spec.Option.ORDER_KEY]
+
+
 def test_option_format_is_independent_of_number_encoding() -> None:
     fields = cbor.dumps([id_of(1), "t", b"", "default", 150, {}])[:-1]
     for number, format_ in task_spec.FIRST_FORMAT.items():

@@ -6,7 +6,6 @@ import random
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +19,16 @@ from tq.store.tables import Table
 from tq.system import RealDisk
 
 TASKS = Table.TASKS
+
+
+class RecordingTxn:
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+        self._txn = MemoryStore().txn
+
+    def __getattr__(self, name: str) -> Any:
+        self.calls.append(name)
+        return getattr(self._txn, name)
 
 
 def choose_call(rng: random.Random, key_count: int) -> tuple[Any, ...]:
@@ -48,7 +57,7 @@ def test_results_do_not_depend_on_flushes(capacity_bytes: int, key_count: int) -
 
 
 def test_new_rows_cost_one_lookup_and_one_write_in_total() -> None:
-    inner = Mock(wraps=MemoryStore().txn)
+    inner = RecordingTxn()
     buffered = BufferedTxn(inner)
     buffered.reset(limits.MIB)
     for key in [b"%03d" % number for number in range(100)]:
@@ -56,7 +65,7 @@ def test_new_rows_cost_one_lookup_and_one_write_in_total() -> None:
             assert buffered.get(TASKS, key) == old
             buffered.put(TASKS, key, new)
     buffered.flush()
-    assert [name for name, _, _ in inner.method_calls] == ["get", "scan_back", "put_many"]
+    assert inner.calls == ["get", "scan_back", "put_many"]
 
 
 def test_full_map_fails_the_write_instead_of_a_later_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,8 @@ _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 def check_message(message: m.Message) -> None:
     """Raise InvalidRequest if a text field of the request contains a secret."""
     for name in _text_fields(message.TYPE):
-        check_text(getattr(message, name))
+        if value := getattr(message, name):
+            check_text(value)
 
 
 def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:

@@ -142,12 +142,10 @@ class ReadHandlers:
             """Reply now if the task has finished or the client does not want to wait. Otherwise, wait for the task to
             finish.
             """
-            wait_reply, size = reply()
-            if wait_reply.ended or message.wait_ms == 0:
-                # ``send`` may postpone a large reply, and then calls the callback again to build a new one. The first
-                # call pops the prepared reply from the list, so that its memory is freed in the meantime.
-                prepared = [(wait_reply, size)]
-                self._replica.chunked_replies.send(requester, rid, lambda: prepared.pop() if prepared else reply())
+            check_task(self._replica.txn, requester, id)
+            state = queries.state_of(self._replica.txn, id)
+            if state is None or state in FINAL_STATE_NAMES or message.wait_ms == 0:
+                self._replica.chunked_replies.send(requester, rid, reply)
             else:
                 # ``wait_for_task`` returns a function that cancels the wait. It is called if the client disconnects.
                 requester.on_close[rid] = self._replica.waits.wait_for_task(id, message.wait_ms, on_wait_over)

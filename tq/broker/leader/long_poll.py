@@ -124,7 +124,9 @@ class ParkedClaims:
         """
         queue, type_and_features = queue_and_type
         type_, feature_bits = parse_name(type_and_features)
-        features = required_features(feature_bits)
+        if (queue, type_) not in self._by_queue_and_type and queue not in self._by_queue_and_type_set:
+            return None
+        features = required_features(feature_bits) if feature_bits else []
         first = _first_with_features(self._by_queue_and_type.get((queue, type_), _EMPTY_WAIT_LIST), features)
         # Claims that cover many queues and types are in separate wait lists. Of each list's first claim, choose the one
         # with the lowest position in line.

@@ -36,7 +36,7 @@ def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Comman
     Each command is paired with the callback for its result. A merged command's callback passes each original callback
     the results of its own tasks.
     """
-    if len(commands) == 1:
+    if len(commands) == 1 or [command.__class__ for command, _done in commands].count(Submit) < 2:
         return commands
     merged: list[tuple[Command, Done]] = []
     specs: list[bytes] = []  # The encoded tasks of the submissions that are being merged.

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from typing import Final
 
 from tq.broker.leader.long_poll import QueueAndType
 from tq.errors import TqError
 from tq.model import task_spec
+
+TEMPLATES_MAX: Final = 256
+TEMPLATE_BYTES_MAX: Final = 512
 
 Submission = list[bytes]
 """The specs of one submission."""
@@ -25,6 +29,7 @@ class UpcomingTasks:
 
     def __init__(self) -> None:
         self.queued: list[Submission] = []
+        self._lanes: dict[bytes, QueueAndType] = {}  # By template.
         # Each entry's index, its submissions that are not counted yet, and the counts of the others.
         self._entries: deque[tuple[int, list[Submission], dict[QueueAndType, int]]] = deque()
 
@@ -43,7 +48,8 @@ class UpcomingTasks:
         for index, submissions, counts in self._entries:
             if index > applied_index:
                 for specs in submissions:
-                    _count_tasks(specs, counts)
+                    if (lane := self._find_lane(specs[0])) is not None:
+                        counts[lane] = counts.get(lane, 0) + len(specs)
                 submissions.clear()
                 yield counts
 
@@ -51,11 +57,19 @@ class UpcomingTasks:
         self.queued = []
         self._entries.clear()
 
-
-def _count_tasks(specs: Submission, counts: dict[QueueAndType, int]) -> None:
-    try:
-        first = task_spec.parse(specs[0])
-    except TqError:
-        return  # The state machine rejects the malformed task.
-    if not first.delay_ms and first.not_before_ms is None and not first.depends_on:
-        counts[first.queue, first.type] = counts.get((first.queue, first.type), 0) + len(specs)
+    def _find_lane(self, raw: bytes) -> QueueAndType | None:
+        """Return a task's queue and type if it can start immediately. Tasks with one template are parsed only once."""
+        try:
+            template, _payload = task_spec.split_payload(raw) or (b"", b"")
+            if template in self._lanes:
+                return self._lanes[template]
+            spec = task_spec.parse(raw)
+        except (IndexError, TqError):
+            return None  # The state machine rejects the malformed task.
+        if spec.delay_ms or spec.not_before_ms is not None or spec.depends_on:
+            return None
+        if 0 < len(template) <= TEMPLATE_BYTES_MAX:
+            if len(self._lanes) >= TEMPLATES_MAX:
+                self._lanes.clear()
+            self._lanes[template] = spec.queue, spec.type
+        return spec.queue, spec.type

@@ -239,11 +239,11 @@ class EventStream:
     def on_applied(self, applied: ApplyResult) -> None:
         """Add an entry's events to the replay buffer, and start sending them to the subscribers."""
         self._index = applied.index
-        if not applied.events:
+        if not (event_count := len(applied.events)):
             return
         batch = EntryEvents(applied.index, applied.time_ms, applied.events, self._applier)
         self._replay_buffer.append(batch)
-        self._buffered_event_count += len(applied.events)
+        self._buffered_event_count += event_count
         while self._buffered_event_count > limits.EVENTS_REPLAY_MAX and len(self._replay_buffer) > 1:
             oldest = self._replay_buffer.popleft()
             self._buffered_event_count -= len(oldest.events)

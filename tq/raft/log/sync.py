@@ -32,7 +32,7 @@ _STALL_MS = 100
 _IDLE_LOOP_MEDIAN_MS_MAX = 5
 
 
-@attrs.frozen
+@attrs.define
 class SyncResult:
     """The outcome of a sync job. ``error`` is None if the job succeeded."""
 

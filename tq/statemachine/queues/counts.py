@@ -70,6 +70,7 @@ class TaskCounts:
             if value:
                 txn.put(Table.COUNTS, key, keys.pack_u64(value))
             else:
-                txn.delete(Table.COUNTS, key)
+                if previous:
+                    txn.delete(Table.COUNTS, key)
                 del values[key]
         self._previous.clear()
