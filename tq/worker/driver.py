@@ -91,6 +91,7 @@ class WorkerDriver:
         self._connection_scope = trio.CancelScope()  # Cancelling it closes the current connection.
         self._sleep_scope = trio.CancelScope()  # Its deadline is the core's next timer.
         self._is_woken = False  # Whether another tick has been requested.
+        self._will_tick = False  # Whether `run_then_tick` is running its function.
         self._variables = copy_context()  # The worker's own context variables, which no handler has changed.
         self._is_starting = False  # Whether `_start_attempts` is running, which guards against recursion.
         self._sleeping_task: trio.lowlevel.Task | None = None  # The task of `run`, while it sleeps.
@@ -130,9 +131,20 @@ class WorkerDriver:
     def wake(self) -> None:
         """Make the main loop in ``run`` process the worker's new events soon, and wake that loop if it is sleeping."""
         self._is_woken = True
-        if self._sleeping_task is not None:
+        if self._sleeping_task is not None and not self._will_tick:
             task, self._sleeping_task = self._sleeping_task, None
             trio.lowlevel.reschedule(task)
+
+    def run_then_tick(self, function: Callable[[], object]) -> None:
+        """Call ``function``, and run any tick that it requests immediately, which saves an iteration of trio's loop."""
+        self._will_tick = True
+        try:
+            function()
+        finally:
+            self._will_tick = False
+        if self._is_woken and self._sleeping_task is not None:
+            self._is_woken = False
+            self._variables.copy().run(self._tick_now)  # The tick may enter the original context itself.
 
     def create_threadsafe_wake(self, call_soon: Callable[[Callable[[], object]], object]) -> Callable[[], None]:
         """Return a thread-safe ``wake``. On the loop's own thread, it skips ``call_soon`` to save a loop iteration."""

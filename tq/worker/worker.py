@@ -478,7 +478,11 @@ class Worker:
         self._done = on_finished
         async with trio.open_nursery() as nursery:
             # With ``take_successor``, a thread starts its next prefetched task without waiting for the event loop.
-            threads = ThreadExecutor(restarts.watch_failures(on_finished), call_soon, core.attempts.take_successor)
+            threads = ThreadExecutor(
+                restarts.watch_failures(on_finished),
+                lambda deliver: call_soon(lambda: driver.run_then_tick(deliver)),
+                core.attempts.take_successor,
+            )
             # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
             processes = self._processes = ProcessExecutor(
