@@ -212,7 +212,7 @@ JOURNAL_SEGMENT_BYTES: Final = 64 * MIB
 JOURNAL_TAIL_BYTES_MAX: Final = 8 * MIB  # Payloads cached in memory, in addition to unsynced ones.
 
 # ---- Store -------------------------------------------------------------------------------------------
-CHECKPOINT_MS_DEFAULT: Final = 100
+CHECKPOINT_MS_DEFAULT: Final = 1_000
 CHECKPOINT_DIRTY_BYTES: Final = 8 * MIB  # More changes start an early checkpoint, which keeps each commit short.
 CHECKPOINT_DIRTY_BYTES_MAX: Final = 64 * MIB  # With more changes, applying waits for the checkpoint in progress.
 DISK_FREE_BYTES_MIN_DEFAULT: Final = 512 * MIB
@@ -242,7 +242,7 @@ RAFT_HEARTBEAT_MS_DEFAULT: Final = 150
 RAFT_ELECTION_MS_DEFAULT: Final = (600, 1_200)
 RAFT_HEARTBEAT_MS_FAST: Final = 50
 RAFT_ELECTION_MS_FAST: Final = (200, 400)
-FOLLOWER_DELAY_MS: Final = 10  # How long the leader holds a trailing voter's entries, or a new commit index.
+FOLLOWER_DELAY_MS: Final = 30  # How long the leader holds a trailing voter's entries, or a new commit index.
 COMMIT_NOTIFY_MS: Final = 1  # How long it holds a new commit index for a follower that relays requests.
 RAFT_PROPOSALS_MAX: Final = 1_024  # Entries that are proposed but not yet committed.
 RAFT_PROPOSALS_BYTES_MAX: Final = 128 * MIB

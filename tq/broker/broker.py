@@ -72,6 +72,8 @@ from tq.system import Clock, Disk, Random
 
 DISMISS_DRAIN_MS: Final = 1_000
 """How long a node keeps a dismissed client's connection open for the responses to relayed requests."""
+ROUTINE_REQUESTS: Final = frozenset({m.ClaimTask, m.TaskResult, m.Heartbeat, m.Progress, m.Hello, m.Ping})
+"""Apart from submissions, the requests that do not suggest that a client is watching the state."""
 
 
 def send_nowhere(_peer: str, _channel: int, _message: bytes) -> bool:
@@ -164,14 +166,11 @@ class Broker:
             self.flush()
         # Each turn has a new time budget for requests that followers have forwarded.
         self._relay_deadline_s = None
-        self._serve_relayed()
+        if self._relayed_with_requests:
+            self._serve_relayed()
         self.replica.chunked_replies.run_once()
-        self.flush()
-        # Let waiting workers claim newly submitted tasks in the same log entry that submits them.
-        if self.leadership.proposer.has_work:
-            self.leadership.claims.before_entry(
-                self.node.last_index + 1, has_capacity=self.leadership.proposer.has_capacity
-            )
+        if self.unflushed:
+            self.flush()
         # True means that a command was rejected, so there is an error response to send.
         if self.leadership.proposer.before_turn():
             self.flush()
@@ -181,6 +180,8 @@ class Broker:
         # An idle node ticks rarely, so wake it in case the entries create periodic work.
         self.request_tick()
         self.replica.applier.apply(entries)
+        # Until the next tick, a follower without clients applies entries in batches, which costs less CPU time.
+        self.node.delays_delivery = not self.connections
         if self.is_serving:
             self.dispatcher.redispatch_held()  # Handle requests that arrived before this leader was ready.
         # Respond to the requests to add or rebuild a node whose log entry is now committed.
@@ -235,6 +236,9 @@ class Broker:
         # A notice is a one-way message.
         elif notices.is_notice(Notice.OUTCOMES, message):
             self.remote_nodes.comparison.on_notice(peer, message)
+        elif notices.is_notice(Notice.READERS, message):
+            self.node.on_relayed_request(peer)
+            self.leadership.held_outcomes.on_read()
         elif notices.is_notice(Notice.ADDRESS, message):
             self.remote_nodes.address_announcer.on_notice(peer, message)
         elif notices.is_notice(Notice.JOIN_REQUEST, message):
@@ -254,6 +258,10 @@ class Broker:
         Each ``run_once`` or ``tick`` call lets one component do whatever is due.
         """
         self.remote_nodes.comparison.run_once()
+        self._resume_delivery()
+        self.leadership.held_outcomes.tick()
+        if len(self.replica.waits) or len(self.replica.events):
+            self.remote_nodes.reader_notices.send_if_due()
         self.deadlines.run_due()
         self._check_removal()
         if self.node.is_disk_stalled:
@@ -336,6 +344,13 @@ class Broker:
     def handle_request(self, requester: Requester, message: m.Message) -> None:
         """Count a client's request, and pass it to the dispatcher, which handles it or forwards it to the leader."""
         self.statistics.counters.requests += 1
+        if self.node.delays_delivery:
+            self._resume_delivery()
+        if message.__class__ is m.SubmitTask:
+            self.leadership.held_outcomes.submission_count += 1
+        elif message.__class__ not in ROUTINE_REQUESTS:
+            self.leadership.held_outcomes.on_read()
+            self.remote_nodes.reader_notices.send_if_due()
         self.dispatcher.dispatch(requester, message)
 
     def on_connection_rejected(self) -> None:
@@ -374,6 +389,7 @@ class Broker:
         self.dispatcher.is_stopping = True
         for connection in list(self.connections):
             connection.send(m.GoAway("the broker is stopping", self.router.remote_leader_address))
+        self.leadership.proposer.release()
         self.leadership.claims.stop()
         self.leadership.limit_waits.stop()
         self.dispatcher.pubsub.clear()
@@ -432,6 +448,12 @@ class Broker:
         return self.router.is_serving
 
     # ---- internals ---------------------------------------------------------------------------------
+
+    def _resume_delivery(self) -> None:
+        """Let the next turn apply the committed entries that this follower has been collecting."""
+        self.node.delays_delivery = False
+        if self.node.commit_queue.commit_index > self.node.commit_queue.delivered_index:
+            self._context.wake()
 
     def _check_removal(self) -> None:
         """If this node has just been removed from the cluster, send its clients GOAWAY and close their connections
@@ -494,7 +516,7 @@ class Broker:
         ``applied`` is None if the entry has no commands.
         """
         if self._context.peer_ids:
-            outcome = compute_outcome(self.replica.machine.task_counts.values(), applied)
+            outcome = compute_outcome(self.replica.machine.counts_by_state, applied)
             self.remote_nodes.comparison.record(entry.index, outcome)
         if applied is None:
             self.leadership.proposer.on_applied(entry.term, entry.index, [])
@@ -511,6 +533,8 @@ class Broker:
         self.replica.waits.on_applied(entry.index, applied.events)
         if applied.tasks_with_new_values:
             self.replica.waits.on_values_written(applied.tasks_with_new_values)
+        if self.unflushed:
+            self.flush()
         self.replica.events.on_applied(applied)
         self.statistics.on_applied(applied)
         if applied.api_keys_changed:

@@ -258,7 +258,7 @@ class StorageSection:
     )
     checkpoint_ms: int = _setting(
         limits.CHECKPOINT_MS_DEFAULT,
-        "How often the store is synced to disk. The interval grows automatically on a slow disk.",
+        "How often the store is synced to disk. The interval grows on a slow disk, and shrinks under heavy load.",
         "A higher value means fewer writes, but a longer replay after a crash. It does not affect durability, "
         "because the journal holds every change since the last checkpoint.",
         validator=Between(10, 10_000),

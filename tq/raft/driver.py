@@ -26,6 +26,7 @@ from tq.raft.commit_queue import Entry
 from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 
+DELIVERY_BATCH_ENTRIES = 8  # A larger batch would delay the follower's next acknowledgement for too long.
 _ROUNDING_S = 0.001
 _FAILURE_GRACE_S = 1.0  # time for the original exception, which is more informative, to end the process
 
@@ -157,7 +158,13 @@ class PassRunner:
         self._before_turn()
         node.turn()
         made_progress = node.last_index != last_index
-        while entries := node.commit_queue.take(limits.ENTRY_TARGET_BYTES):
+        queue = node.commit_queue
+        is_delayed = (
+            node.delays_delivery
+            and not (node.is_leader or self._reported_leader_term)
+            and queue.commit_index - queue.delivered_index < DELIVERY_BATCH_ENTRIES
+        )
+        while not is_delayed and (entries := queue.take(limits.ENTRY_TARGET_BYTES)):
             made_progress = True
             self._on_committed(entries)
         # A node can win an election while it installs a snapshot. It must not act as the leader until the store

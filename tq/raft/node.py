@@ -123,6 +123,7 @@ class Node:
     Attributes:
         role, term, leader_id: the state that the broker sees. An elected node stays CANDIDATE until its first entry is
             committed.
+        delays_delivery: lets a follower's driver collect a few committed entries before it delivers them.
         ignored_messages: the number of messages dropped because their sender or this node's membership ruled them out.
         send: called with (peer, encoded message) during ``turn``. If it is None, call ``take_messages`` instead.
         run_now: runs a driver pass immediately, for a caller that has just called ``receive``. The driver sets it.
@@ -210,6 +211,7 @@ class Node:
         self.role = Role.FOLLOWER
         self.term = self._syncobj.term
         self.leader_id: str | None = None
+        self.delays_delivery = False
         self.ignored_messages = 0  # The number of messages that the membership rules dropped.
         self.send: Send | None = None  # Sends an encoded message to a peer. The owner sets it.
         self.run_now: Callable[[], None] | None = None  # Runs the main loop once, immediately. The driver sets it.
@@ -266,6 +268,8 @@ class Node:
         Each peer's last reported time is stored relative to the local monotonic clock, so it keeps advancing between
         messages. A jump of the local wall clock therefore changes all offsets equally, even those of silent peers.
         """
+        if not self._peer_clock_offsets_ms:
+            return {}
         own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
         return {
             peer: self._peer_clock_offsets_ms[peer] - own_offset_ms
@@ -548,6 +552,10 @@ class Node:
         """Record that ``peer`` has clients, so that the leader keeps it up to date without delay."""
         self._is_tick_requested |= self._leader.on_relayed_request(peer, self._clock.monotonic_s())
 
+    @property
+    def has_peer_with_clients(self) -> bool:
+        return any(self._now_s < progress.clients_until_s for progress in self._leader.progress.values())
+
     def on_peer_exit(self, peer: str) -> None:
         """Handle the exit of a peer's process. If that peer was the leader, the next election starts sooner than usual.
 
@@ -765,7 +773,7 @@ class Node:
         The tick is skipped while it could commit or send entries that must be synced to disk first (``can_tick``).
         """
         if self.can_tick:
-            self.tick()
+            self._tick()
         self._flush()
 
     def _flush(self) -> None:
@@ -858,6 +866,9 @@ class Node:
         """
         if not self.can_tick:
             raise InternalError("a single voter must not tick before its log is synced")
+        self._tick()
+
+    def _tick(self) -> None:
         self._now_s = now_s = self._clock.monotonic_s()
         # ``has_work`` is true if something other than a timer needs this tick, such as a queued proposal.
         has_work, self._is_tick_requested = self._needs_tick, False

@@ -476,6 +476,5 @@ def _config(name: str, names: list[str], leases: config.LeasesSection) -> config
         secret_file="simulated" if peers else "",
         join="false" if name in names else "true",
     )
-    return config.Config(
-        node=config.NodeSection(id=name), cluster=cluster, leases=leases, storage=config.StorageSection("inline")
-    )
+    storage = config.StorageSection("inline", checkpoint_ms=100)  # Short runs need many checkpoints and compactions.
+    return config.Config(node=config.NodeSection(id=name), cluster=cluster, leases=leases, storage=storage)

@@ -18,7 +18,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
 import attrs
@@ -65,6 +65,7 @@ from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.settings import Settings
 from tq.statemachine.settings import load as load_settings
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retry_purge, submit
+from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import dependencies, group_transitions
 from tq.store import keys
 from tq.store.tables import Table
@@ -73,6 +74,7 @@ from tq.store.txn import Txn
 __all__ = ["Settings", "StateMachine", "encode_entry"]
 
 _SETTINGS_DEFAULT: Final = Settings()
+_STANDALONE_FLAGS: Final = t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.HAS_QUEUE_DEFAULTS | t.LIMITED
 _ENTRY_HEADER: Final = cbor.array_header(3)
 
 
@@ -106,6 +108,7 @@ class StateMachine:
         self._types = NameTable(txn, keys.KIND_TYPE, sweep)
         self._queue_settings = QueueSettingsIndex(txn)
         self._counts = TaskCounts(txn)
+        self.counts_by_state: Sequence[int] = self._counts.by_state
         self._ready_index = ReadyIndex(txn, self._counts)
         self._sessions = load_sessions(txn)
         # The number of claimable tasks by (queue, lane).
@@ -226,6 +229,20 @@ class StateMachine:
     def queue_capacity(self, queue: int) -> int:
         """Return how many tasks the queue's limits allow to start now. This is 0 if the queue is paused."""
         return self._queue_limits.capacity(queue, self.time_ms)
+
+    def completes_alone(self, id: bytes) -> bool:
+        """Return whether a task's completion would certainly start or unblock nothing else."""
+        raw = self._txn.get(Table.TASKS, id)
+        if raw is None:
+            return False
+        _version, _state, flags, _reason, _priority, queue, type_ = t.HEADER_CLASS.unpack_from(raw)
+        if flags & ~_STANDALONE_FLAGS or self._types.names.get(type_) in self.hooks.by_type:
+            return False
+        if flags & t.LIMITED:
+            ids, named = t.unpack_limits(raw), self._named_limits
+            if ids.order != t.NO_LIMIT or ids.slots != t.NO_LIMIT or named.lanes.by_number or named.requests_by_group:
+                return False
+        return self.queue_capacity(queue) > 0
 
     @property
     def session_count(self) -> int:

@@ -215,6 +215,7 @@ class SimRuntime(SimCluster):
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
         """Attach the checkers that compare a newly started broker with the other nodes, if there are any."""
+        broker.leadership.held_outcomes.is_enabled = False
         if not self.is_single_node:  # A single node has no other node to be compared with.
             super()._watch_broker(host, broker)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from tq.broker.broker import Broker
 from tq.broker.core.connection import Connection
-from tq.config import Config, LeasesSection
+from tq.config import Config, LeasesSection, StorageSection
 from tq.errors import NotFound, SessionLost
 from tq.model.enums import PART_HISTORY, PART_RESULT, Outcome, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode, parse
@@ -37,7 +37,9 @@ from tq.store.memory import MemoryStore
 
 SEGMENT_BYTES = 6_000
 TAIL_BYTES = 1_000
-CONFIG = Config(leases=LeasesSection(lease_ms=2_000, heartbeat_ms=500, session_ms=3_000))
+CONFIG = Config(
+    leases=LeasesSection(lease_ms=2_000, heartbeat_ms=500, session_ms=3_000), storage=StorageSection(checkpoint_ms=100)
+)
 QUEUES = ("left", "right")
 PRIORITIES = (50, 100, 220)
 PASSES_MAX = 10_000

@@ -88,7 +88,9 @@ class Brokers:
             for at, other in enumerate(NAMES)
         )
         settings = config.Config(
-            node=config.NodeSection(id=name), cluster=config.ClusterSection(peers=peers, secret_file="simulated")
+            node=config.NodeSection(id=name),
+            cluster=config.ClusterSection(peers=peers, secret_file="simulated"),
+            storage=config.StorageSection(checkpoint_ms=100),
         )
         member.broker = Broker(
             settings, member.store, member.node, member.disk, member.clock, member.random.fork(), CLUSTER_ID,

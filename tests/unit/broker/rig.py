@@ -34,7 +34,7 @@ from tq.sim.random import SeededRandom
 from tq.store.memory import MemoryStore
 
 LEASES = config.LeasesSection(lease_ms=3_000, heartbeat_ms=1_000, session_ms=4_000)
-CONFIG = config.Config(leases=LEASES)
+CONFIG = config.Config(leases=LEASES, storage=config.StorageSection(checkpoint_ms=100))
 CLUSTER_ID = b"cluster of tests"
 SESSION = b"s" * 16
 PASSES_MAX = 20_000

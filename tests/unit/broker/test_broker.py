@@ -8,6 +8,7 @@ from tests.unit.broker.rig import BrokerRig, Peer, complete, id_of, lease, task,
 from tq import limits
 from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
 from tq.broker.core.routing import HOLD_MS
+from tq.config import Config
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
@@ -25,6 +26,13 @@ def test_task_round_trip():
     (grant,) = peer.claim(session, 1)
     assert peer.report(session, complete(grant)) == [0]
     assert peer.state(task_id(1)) == "completed"
+
+
+def test_broker_is_idle_while_it_waits_for_a_distant_checkpoint():
+    rig = BrokerRig(settings=Config())
+    rig.connect().submit(task(1))
+    rig.advance_ms(200)
+    assert (rig.store.checkpointed_index, rig.broker.tick_delay_ms()) == (0, IDLE_TICK_MS)
 
 
 def test_idle_broker_ticks_less_often():

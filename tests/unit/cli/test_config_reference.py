@@ -37,7 +37,7 @@ def row(section: str, name: str) -> list[str]:
         ("leases", "lease_ms", ["30,000 (30s)", "integer, 200 – 86,400,000"]),
         ("leases", "crashes_max", ["3", "integer, 1 – 1,000"]),
         ("retention", "dead_keep_ms", ["2,592,000,000 (30d)", "integer, 0 – 316,224,000,000"]),
-        ("storage", "checkpoint_ms", ["100", "integer, 10 – 10,000"]),
+        ("storage", "checkpoint_ms", ["1,000 (1s)", "integer, 10 – 10,000"]),
         ("storage", "sync", ['`"auto"`', '`"inline"`, `"thread"`, `"auto"`']),
         ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "integer, 0 – 1,152,921,504,606,846,976"]),
     ],

@@ -21,6 +21,7 @@ class Notice(enum.IntEnum):
     ADDRESS = JOIN_REQUEST + 2  # See ``address_change.py``.
     REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
     OUTCOMES = JOIN_REQUEST + 4  # See ``replica_comparison.py``.
+    READERS = JOIN_REQUEST + 5  # See ``reader_notices.py``.
 
 
 _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] for kind in Notice}

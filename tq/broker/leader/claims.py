@@ -299,6 +299,10 @@ class ClaimManager:
             is_refunded = is_unsent and any(grant.limits for grant in rows)
             self._lease_holders.release(session, leases, UNSTARTED if is_refunded else RELEASE)
 
+    def has_claim(self, session: bytes) -> bool:
+        """Return whether a session has a claim that is parked or proposed."""
+        return session in self._parked or session in self._proposed
+
     def __len__(self) -> int:
         """Return the number of claims that are waiting for a task."""
         return len(self._parked)

@@ -20,6 +20,7 @@ from tq.broker.leader import task_output_cleanup
 from tq.broker.leader.claims import ClaimManager
 from tq.broker.leader.disk_watch import DiskUsage, DiskWatch
 from tq.broker.leader.fast_path import FastPath
+from tq.broker.leader.held_outcomes import HeldOutcomes
 from tq.broker.leader.lease_holders import LeaseHolders
 from tq.broker.leader.leases import LeaseTable, session_lost_error
 from tq.broker.leader.limit_waits import LimitWaits
@@ -83,6 +84,8 @@ class Leadership:
             context, replica.applier, propose, self.leader_check.confirm, self.lease_holders, log_time.now_ms
         )
         self.limit_waits = LimitWaits(context, replica.applier, propose)
+        self.proposer.before_entry = self._add_claims
+        self.held_outcomes = HeldOutcomes(node, replica, self.proposer, self.claims.has_claim)
 
         # Background services.
         self.timers = TimerService(
@@ -239,8 +242,14 @@ class Leadership:
             self.claims.on_tasks_ready(applied.ready)
         # The workers that claimed tasks in this entry may have left some, so offer those to other waiting workers.
         self.claims.wake_for_remaining()
+        self.held_outcomes.on_applied()
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
         task_output_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
+
+    def _add_claims(self) -> None:
+        """Let waiting workers claim newly submitted tasks in the same log entry that submits them."""
+        if self.claims.upcoming.queued:
+            self.claims.before_entry(self._context.node.last_index + 1, has_capacity=self.proposer.has_capacity)
 
     def _on_first_entry_applied(self, result: object, index: int) -> None:
         """Load the sessions and leases from the store and start serving, unless the term's first entry failed.

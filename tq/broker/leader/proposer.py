@@ -4,6 +4,7 @@ Invariants:
 
 - Commands that arrive while the pipeline is full (``pipeline.py``) form the next entry, so the load determines the
   batch size: a single command is proposed immediately, and a thousand share one sync.
+- A *held* command (``held_outcomes.py``) causes no entry until it is released, and joins any earlier entry.
 - Commands are applied in the order in which they were queued.
 - An entry has at least one command. It is closed at ``ENTRY_OPERATIONS_MAX`` tasks or ``ENTRY_TARGET_BYTES``.
 - Every callback is called exactly once. It gets the command's result when this node applies the entry at the term and
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 import attrs
@@ -38,6 +40,7 @@ FORMAT_OFFSET: Final = 1
 """The position of the format in an encoded entry, which starts with the array header 0x83 and a one-byte format."""
 
 WORKFLOWS_FORMAT: Final = SubmitGroups.SINCE
+HELD_BYTES_MAX: Final = 16 * limits.KIB  # More would noticeably delay the command whose entry they join.
 
 Proposal = tuple[Command, int, int, Done]
 """A command, the maximum number of tasks that it changes, its approximate size in bytes, and its callback.
@@ -59,6 +62,11 @@ class Proposer:
     """The leader's queue of commands, which it combines into Raft log entries.
 
     It calls ``wake`` when it has something to propose.
+
+    Attributes:
+        before_entry: Called just before an entry is formed. It may add commands.
+        can_hold: Returns whether a command may wait for another command's entry.
+        held_count: The number of such commands, which are at the front of the queue.
     """
 
     def __init__(
@@ -69,6 +77,10 @@ class Proposer:
         ``log_time`` timestamps the entries, and ``format_gate`` reports which log formats all voters can read. ``wake``
         schedules the next iteration of the node's loop, which proposes the queued commands.
         """
+        self.before_entry: Callable[[], None] = lambda: None
+        self._is_forming_entry = False
+        self.can_hold: Callable[[Command], bool] = lambda _command: False
+        self.held_count = 0
         self._node = node
         self._format_gate = format_gate
         self._log_time = log_time
@@ -105,7 +117,18 @@ class Proposer:
             )
         self._queue.append((command, operations, size, done))
         self._queued_bytes += size
-        if len(self._pipeline.entries) < self._pipeline.entries_max:
+        if len(self._queue) == self.held_count + 1 and self._queued_bytes <= HELD_BYTES_MAX and self.can_hold(command):
+            self.held_count += 1
+        elif not self._is_forming_entry and len(self._pipeline.entries) < self._pipeline.entries_max:
+            self._wake()
+
+    def held_commands(self) -> list[Command]:
+        return [command for command, _operations, _size, _done in islice(self._queue, self.held_count)]
+
+    def release(self) -> None:
+        """Let the held commands form an entry."""
+        if self.held_count:
+            self.held_count = 0
             self._wake()
 
     def before_turn(self) -> bool:
@@ -120,6 +143,10 @@ class Proposer:
             return False
         if self._node.transfer_target is not None:
             return False
+        self.held_count = 0
+        self._is_forming_entry = True  # The added commands need no further turn.
+        self.before_entry()
+        self._is_forming_entry = False
         batch, operations = self._take_batch()
         merged, data = self._encode_entry(batch)
         has_rejected = False
@@ -222,7 +249,7 @@ class Proposer:
         in_flight = self._pipeline.entries
         while in_flight and in_flight[0].log_index <= index:
             entry = self._pipeline.finish_oldest()
-            if self._queue:
+            if len(self._queue) > self.held_count:
                 self._wake()
             if entry.term == term and entry.log_index == index:
                 for done, result in zip(entry.callbacks, results, strict=True):
@@ -240,7 +267,7 @@ class Proposer:
                 done(_outcome_unknown_error("the leader changed during the request"), 0)
         queued = list(self._queue)
         self._queue.clear()
-        self._queued_bytes = 0
+        self._queued_bytes = self.held_count = 0
         for _command, _operations, _size, done in queued:
             done(NotLeader("this node is no longer the leader", leader=leader), 0)
 
@@ -256,7 +283,7 @@ class Proposer:
     @property
     def has_work(self) -> bool:
         """Whether the next turn will propose an entry."""
-        if not self._queue:
+        if len(self._queue) == self.held_count:
             return False
         if not self._pipeline.entries:
             return True

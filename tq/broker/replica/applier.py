@@ -76,7 +76,7 @@ class Applier:
         self._new_machine = new_machine
         self._read_log = read_log
         self._background = background
-        self._is_syncing = False
+        self.is_syncing = False
         self._on_applied = on_applied
         self._failure: EntryFailed | None = None
         self._conversion_tried_at: int | None = None  # The committed index at the last attempt to add checksums.
@@ -124,7 +124,7 @@ class Applier:
         """
         self.check_intact()
         self.poll_checkpoint()
-        if self._is_syncing or self.applied_index == self.store.committed_index:
+        if self.is_syncing or self.applied_index == self.store.committed_index:
             return False
         try:
             sync = self.store.begin_checkpoint(self.applied_index)
@@ -132,14 +132,14 @@ class Applier:
             self._grow_and_replay()
             sync = self.store.begin_checkpoint(self.applied_index)
         assert sync is not None
-        self._is_syncing = True
+        self.is_syncing = True
         self._background.start(sync)
         return True
 
     def poll_checkpoint(self) -> None:
         """Advance the checkpointed index if the background sync has finished."""
-        if self._is_syncing and self._background.poll():
-            self._is_syncing = False
+        if self.is_syncing and self._background.poll():
+            self.is_syncing = False
             self.store.end_checkpoint()
 
     def checkpoint(self) -> None:

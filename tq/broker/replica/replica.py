@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -30,6 +31,9 @@ CHECKPOINT_INTERVAL_SYNCS: Final = 20
 CHECKPOINT_SLOW_DISK_MS_MAX: Final = 10 * limits.SECOND_MS
 # During a copy, every checkpoint adds the pages that it writes to the file. Many of them are the same each time.
 CHECKPOINT_COPYING_MS: Final = 2 * limits.SECOND_MS
+# A commit blocks the event loop, so a busy store commits sooner, unless a longer interval than the default is set.
+CHECKPOINT_BUSY_BYTES: Final = 2 * limits.MIB
+CHECKPOINT_BUSY_MS: Final = 100
 
 
 class Replica:
@@ -55,6 +59,7 @@ class Replica:
         self._settings_seen: Settings | None = None
         self._checkpoint_started_ms = clock.monotonic_ms()
         self._compacted_for_index = store.checkpointed_index
+        self._indexes_at_ticks = deque([store.checkpointed_index], maxlen=3)
         self.applier = applier = Applier(
             store, lambda: StateMachine(store.txn, settings), node.commit_queue.read, context.new_background(), on_applied
         )  # fmt: skip
@@ -82,6 +87,7 @@ class Replica:
     def run_once(self) -> None:
         """Checkpoint the store if that is due, and advance snapshots and backups."""
         now_ms = self._context.clock.monotonic_ms()
+        self._indexes_at_ticks.append(self.applier.applied_index)
         self.applier.poll_checkpoint()
         if now_ms >= self._checkpoint_started_ms + self._checkpoint_interval_ms() and self.applier.start_checkpoint():
             self._checkpoint_started_ms = now_ms
@@ -90,12 +96,15 @@ class Replica:
         self.backups.tick()
 
     def _checkpoint_interval_ms(self) -> float:
-        """Return the interval between checkpoints: the configured one, or a longer one for a slow disk or a copy."""
+        """Return the interval between checkpoints: the configured one, adjusted for the load, the disk and copies."""
         if self.backups.awaits_commit:
             return 0
         slow_disk_ms = min(CHECKPOINT_INTERVAL_SYNCS * self._context.store.sync_latency_ms, CHECKPOINT_SLOW_DISK_MS_MAX)
         copying_ms = CHECKPOINT_COPYING_MS if self.snapshots.is_copying or self.backups.is_busy else 0
-        return max(self._context.config.storage.checkpoint_ms, slow_disk_ms, copying_ms)
+        interval_ms = self._context.config.storage.checkpoint_ms
+        if interval_ms <= limits.CHECKPOINT_MS_DEFAULT and self._context.store.dirty_bytes >= CHECKPOINT_BUSY_BYTES:
+            interval_ms = min(interval_ms, CHECKPOINT_BUSY_MS)
+        return max(interval_ms, slow_disk_ms, copying_ms)
 
     def checkpoint(self) -> None:
         """Make the store durable, waiting for the disk, and compact the Raft log."""
@@ -114,9 +123,10 @@ class Replica:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the whole state is durable and no snapshot or backup is in progress."""
-        is_durable = self.applier.applied_index == self._context.store.checkpointed_index
-        return is_durable and not self.snapshots.is_busy and not self.backups.is_busy
+        """Whether no checkpoint, snapshot or backup is in progress, and any uncommitted changes are a few ticks old."""
+        store, index = self._context.store, self.applier.applied_index
+        is_quiet = index in (store.committed_index, self._indexes_at_ticks[0])
+        return is_quiet and not (self.applier.is_syncing or self.snapshots.is_busy or self.backups.is_busy)
 
     def when_applied(self, requester: Requester, rid: int, min_index: int, proceed: Callable[[], object]) -> None:
         """Call ``proceed`` as soon as ``min_index`` is applied. The wait is cancelled if the client disconnects."""

@@ -148,6 +148,9 @@ class WaitRegistry:
             for key in list(table):
                 self._finish_all(table, key, False)
 
+    def is_awaited(self, id: bytes) -> bool:
+        return id in self._by_task or id in self._by_values
+
     def __len__(self) -> int:
         return self._count
 

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id
-from tq import limits
+from tq import config, limits
 from tq.broker.core.background import InlineRunner
 from tq.broker.replica.applier import Applier
 from tq.errors import StorageFailed
@@ -223,6 +223,18 @@ def test_checkpoints_are_less_frequent_on_a_slow_disk(monkeypatch, latency_ms, c
     peer = broker_rig.connect()
     for number in range(1, 203):
         peer.submit(task(number))
+        broker_rig.advance_ms(50)
+    assert broker_rig.store.statistics().checkpoints == checkpoints
+
+
+@pytest.mark.parametrize(
+    ("storage", "payload_bytes", "checkpoints"), [({}, 1, 1), ({}, 300_000, 3), ({"checkpoint_ms": 5_000}, 300_000, 0)]
+)
+def test_only_heavy_load_checkpoints_more_than_once_a_second(storage, payload_bytes, checkpoints):
+    broker_rig = BrokerRig(settings=config.Config(storage=config.StorageSection(**storage)))
+    peer = broker_rig.connect()
+    for number in range(24):
+        peer.submit(task(number, payload=bytes(payload_bytes)))
         broker_rig.advance_ms(50)
     assert broker_rig.store.statistics().checkpoints == checkpoints
 
