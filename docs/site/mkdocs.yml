@@ -52,6 +52,7 @@ nav:
       - docs/integrations/pydantic-ai.md
   - Operations:
       - docs/operations/deployment.md
+      - docs/operations/workers.md
       - docs/operations/kubernetes.md
       - docs/operations/membership.md
       - docs/operations/security.md
@@ -80,13 +81,17 @@ nav:
       - docs/reference/http.md
       - docs/reference/lifecycle.md
       - docs/reference/tasks.md
+      - docs/reference/workflows.md
+      - docs/reference/schedules.md
       - docs/reference/declarations.md
       - docs/reference/limits.md
       - docs/reference/workers.md
       - docs/reference/client.md
+      - docs/reference/testing.md
       - docs/reference/celery.md
       - docs/reference/performance.md
       - docs/reference/consistency.md
+      - docs/reference/glossary.md
   - Releases:
       - docs/releases/changelog.md
       - docs/releases/upgrading.md

@@ -7,7 +7,7 @@ import asyncio
 from durable_tasks.fakes import MODEL, Call, Reply
 from tq import App, step
 
-app = App()
+app = App(runtime="asyncio")
 DAY = 24 * 3600
 
 allowed = app.promise("allowed", bool, queue="support", expires_in=2 * DAY)
@@ -24,7 +24,7 @@ async def run_tool(call: Call) -> str:
     return await step(MODEL.run)(call)
 
 
-@app.durable_task(runtime="asyncio")
+@app.durable_task
 async def agent(question: str) -> str:
     messages = [question]
     while (reply := await ask_model(messages)).calls:

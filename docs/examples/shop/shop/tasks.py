@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from datetime import date
-
-import trio
 
 from shop import bank
 from tq import App, Retry, current
 
-app = App()
+app = App(runtime="asyncio")
 MAIL: list[tuple[str, str]] = []
 """The sent messages, as (recipient, text) pairs."""
 
@@ -40,7 +39,7 @@ def charge_naively(order: Order) -> str:
 
 @app.task(queue="mail", timeout=30)
 async def send_receipt(to: str, receipt: str) -> None:
-    await trio.sleep(0.5)  # Simulate a slow mail server.
+    await asyncio.sleep(0.5)  # Simulate a slow mail server.
     MAIL.append((to, f"Thank you. Your receipt: {receipt}"))
 
 
