@@ -122,7 +122,7 @@ $(DOCS)/.installed: docs/site/requirements.txt
 bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/reference/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/reference/performance.md
 
-bench-peers:  ## compare tq with other systems and update docs/reference/performance.md [PART=loopback, zones, tasks, steps or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update docs/reference/performance.md [PART=loopback, zones, tasks, steps, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)

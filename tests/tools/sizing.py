@@ -1,4 +1,4 @@
-"""Measures the figures in docs/operations/sizing.md on real brokers. It takes about six minutes.
+"""Measures the figures in docs/operations/sizing.md on real brokers. It takes about four minutes.
 
 Run it as ``python -m tests.tools.sizing --output docs/operations/sizing.md``.
 """
@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import tempfile
 import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 import attrs
 
 from tests.tools.peers.rounds import format_heading, format_row
-from tq import Client, TaskSpec
+from tq import TaskSpec
 from tq.bench import host_info, report
 from tq.bench.measurements import format_figure
 from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
@@ -33,10 +35,11 @@ SAMPLE_TASKS_MAX = 50_000
 SAMPLE_BYTES_MAX = 100_000_000
 WAIT_SECONDS_MAX = 300.0
 POLL_SECONDS = 0.1
-WARM_UP_SECONDS = 35.0
-MEASURED_SECONDS = 15.0
+WARM_UP_SECONDS = 14.0
+MEASURED_SECONDS = 10.0
+CALLERS = 8
 RATE_SHARE_MIN = 0.9
-SHORT_RETENTION = Retention(finished_keep_ms=10_000, tombstone_keep_ms=20_000)
+SHORT_RETENTION = Retention(finished_keep_ms=5_000, tombstone_keep_ms=5_000)
 VOLUME_FACTOR = 2.5
 VOLUME_EXTRA_BYTES = 1 << 30
 
@@ -63,7 +66,7 @@ class Example(NamedTuple):
     has_keys: bool = False
 
 
-LOADS = (Load(50, 1, 100), Load(1_000, 50, 100), Load(3_000, 500, 100), Load(20, 1, 100_000))
+LOADS = (Load(50, 1, 1_000), Load(200, 1, 1_000), Load(500, 1, 1_000), Load(1_000, 50, 1_000), Load(20, 1, 100_000))
 EXAMPLES = (
     Example("10 tasks/s, 1,000-byte payloads", Traffic(10), 1_000),
     Example("1,000 tasks/s", Traffic(1_000)),
@@ -143,7 +146,8 @@ def format_examples(sizes: Sizes) -> Iterator[str]:
 def measure_loads(sizes: Sizes) -> Iterator[str]:
     yield from format_heading(
         [
-            "Tasks/s", "Tasks per call", "Payload (bytes)", "Leader CPU per task (µs)", "Follower CPU per task (µs)",
+            "Tasks/s", "Tasks per call", "Payload (bytes)", "Leader CPU (share of a core)",
+            "Leader CPU per task (µs)", "Follower CPU per task (µs)",
             "Leader memory (MB)", "Store: formula", "Store: measured", "Store's file",
         ]
     )  # fmt: skip
@@ -154,12 +158,12 @@ def measure_loads(sizes: Sizes) -> Iterator[str]:
 def measure_load(load: Load, sizes: Sizes) -> list[str]:
     """Run a constant load on three nodes until retention has levelled off, and return its row of the table."""
     with BenchCluster(3, settings={"retention": attrs.asdict(SHORT_RETENTION)}) as cluster:
-        cluster.start_workers(1, 100)
-        submit_steadily(cluster.client, load, WARM_UP_SECONDS)
+        cluster.start_workers(1, 4)
+        submit_randomly(cluster, load, WARM_UP_SECONDS)
         leader = cluster.wait_for_leader()
         brokers = sorted(cluster.brokers, key=lambda broker: broker is not leader)
         before = [host_info.read_cpu_seconds(broker.pid) for broker in brokers]
-        count = submit_steadily(cluster.client, load, MEASURED_SECONDS)
+        count = submit_randomly(cluster, load, MEASURED_SECONDS)
         leader_us, *followers_us = [
             (host_info.read_cpu_seconds(broker.pid) - seconds) * 1e6 / count
             for broker, seconds in zip(brokers, before, strict=True)
@@ -176,19 +180,31 @@ def measure_load(load: Load, sizes: Sizes) -> list[str]:
         f"{rate:,.0f}",
         str(load.batch),
         f"{load.payload_bytes:,}",
+        f"{rate * leader_us / 1e6:.0%}",
         *map(format_figure, (leader_us, max(followers_us), anonymous_mb)),
         *map(format_bytes, (expected.total, store["used_bytes"], store["file_bytes"])),
     ]
 
 
-def submit_steadily(client: Client, load: Load, seconds: float) -> int:
-    """Submit at the load's rate, or as fast as possible if that is slower. Return the number of tasks."""
-    payload, count, started = os.urandom(load.payload_bytes), 0, time.monotonic()
-    while (elapsed := time.monotonic() - started) < seconds:
-        time.sleep(max(0.0, count / load.rate - elapsed))
-        client.submit_many([TaskSpec(NOOP, payload) for _ in range(load.batch)])
-        count += load.batch
-    return count
+def submit_randomly(cluster: BenchCluster, load: Load, seconds: float) -> int:
+    """Submit from several clients at random times, at the load's mean rate if possible. Return the number of tasks."""
+    arrivals = random.Random(0)
+    payload, started = os.urandom(load.payload_bytes), time.monotonic()
+    times = sorted(started + arrivals.uniform(0, seconds) for _ in range(round(seconds * load.rate / load.batch)))
+
+    def run_caller(number: int) -> int:
+        count = 0
+        with cluster.connect() as client:
+            for due in times[number::CALLERS]:
+                if (now := time.monotonic()) > started + seconds:
+                    break
+                time.sleep(max(0.0, due - now))
+                client.submit_many([TaskSpec(NOOP, payload) for _ in range(load.batch)])
+                count += load.batch
+        return count
+
+    with ThreadPoolExecutor(CALLERS) as pool:
+        return sum(pool.map(run_caller, range(CALLERS)))
 
 
 def wait(is_done: Callable[[], bool]) -> None:

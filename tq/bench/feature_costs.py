@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from tq import Client, Debounce, GroupSpec, TaskSpec
-from tq.bench import host_info
+from tq.bench import host_info, watched_tasks
 from tq.bench.processes import ProcessFailed
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
@@ -66,8 +66,27 @@ def _submit_groups(client: Client, count: int) -> None:
         client.submit_groups(tasks, [GroupSpec(client.new_ids(1)[0], ids, "bench")])
 
 
+def _submit_with_shared_limits(client: Client, count: int) -> None:
+    client.set_limit("rate", rate="1000000/s")
+    client.set_limit("slots", concurrency=10_000)
+    _make_submitter(lambda _n, _customer: {"limits": [("rate", None, 1), ("slots", None, 1)]})(client, count)
+
+
+def _submit_with_customer_limit(client: Client, count: int) -> None:
+    client.set_limit("slots", concurrency=SLOTS)
+    _make_submitter(lambda _n, customer: {"limits": [("slots", customer, 1)]})(client, count)
+
+
+def submit_watched(client: Client, count: int) -> None:
+    """Submit tasks that trigger a completion hook, for a worker that runs ``watched_tasks``."""
+    for _ in range(0, count, BATCH):
+        client.submit_many([watched_tasks.watched.spec(_PAYLOAD.decode()) for _ in range(BATCH)])
+
+
 FEATURES: Final[dict[str, Submit]] = {
     "No features (baseline)": _make_submitter(lambda _n, _customer: {}),
+    "Two shared named limits (rate and concurrency)": _submit_with_shared_limits,
+    "A named concurrency limit per key": _submit_with_customer_limit,
     "`concurrency_key`": _make_submitter(lambda _n, customer: {"concurrency_key": customer, "concurrency": 10}),
     "`rate_key`": _make_submitter(lambda _n, customer: {"rate_key": customer, "rate": "1000/s"}),
     "`order_key`": _make_submitter(lambda _n, customer: {"order_key": customer}),
@@ -91,6 +110,11 @@ def measure_costs(count: int) -> Iterator[tuple[str, float]]:
         with BenchCluster() as cluster:
             cluster.start_workers(1, SLOTS)
             yield label, min([_measure_cost_us(cluster, submit, count) for _ in range(ROUNDS)])
+    with BenchCluster() as cluster:
+        cluster.start_workers(1, SLOTS, watched_tasks.__name__)
+        cluster.wait_until(lambda: bool(cluster.client.hooks()), "the worker did not declare its hook")
+        cost_us = min([_measure_cost_us(cluster, submit_watched, count) for _ in range(ROUNDS)])
+        yield "A completion hook, including the hook's own task", cost_us
     with BenchCluster() as cluster:
         cluster.start_workers(1, SLOTS)
         yield f"Periodic tasks ({SCHEDULES} schedules, each running every second)", _measure_schedule_cost_us(cluster)

@@ -13,7 +13,7 @@ import sys
 from itertools import chain
 from pathlib import Path
 
-from tests.tools.peers import calls, clusters, tasks
+from tests.tools.peers import calls, clusters, startup, tasks
 from tests.tools.peers.common import ROOT
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
@@ -26,7 +26,7 @@ PARTS = {
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "calls": (calls.table, "calls", ()),
-    "overhead": (calls.overhead_table, "overhead", ()),
+    "startup": (startup.table, "startup", ()),
 }
 
 

@@ -7,22 +7,14 @@ count is not exact, because timers also run code, and because slower operations 
 from __future__ import annotations
 
 import cProfile
-import json
 import os
-import subprocess
 import sys
-import tarfile
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib.metadata import version
-from io import BytesIO
-from pathlib import Path
 from typing import IO
 
-import tq
-from tests.support.archives import unpack_all
-from tests.tools.peers import profiled, rounds
+from tests.tools.peers import mark, profiled, rounds
 from tests.tools.peers.common import ROOT, Runs
 from tq import App
 from tq.bench.processes import TQ_COMMAND, Process, Sandbox, start_all
@@ -32,8 +24,6 @@ WARM_UP_OPERATIONS = 100
 PROFILED_COMMAND = [sys.executable, "-m", profiled.__name__]
 SETTINGS = {"limits": {"disk_free_min_bytes": 0}, "storage": {"sync": "inline"}}  # Only main threads are profiled.
 COLUMNS = dict.fromkeys(("Client", "Leader", "Each follower", "Worker"), ",.0f")
-BEFORE_LIMITS = ("0.4.0", "98f96599")
-"""The version and the commit of the last release without named limits."""
 
 
 def table(only: str, round_count: int) -> Iterator[str]:
@@ -50,34 +40,6 @@ def table(only: str, round_count: int) -> Iterator[str]:
     yield f"{round_count} rounds · tq {version('tq')} · Python {sys.version.split()[0]}"
 
 
-def overhead_table(_only: str, round_count: int) -> Iterator[str]:
-    """Yield the calls per task without limits on three nodes, compared with the last release without named limits."""
-    release, commit = BEFORE_LIMITS
-    names = f"tq {version('tq')}", f"tq {release}"
-    archive = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
-    with tempfile.TemporaryDirectory(prefix="tq-peers-") as folder, tarfile.open(fileobj=BytesIO(archive)) as files:
-        unpack_all(files, Path(folder))
-        runs = [partial(_measure_version, code) for code in (ROOT, Path(folder))]
-        results = rounds.alternate(dict(zip(names, runs, strict=True)), round_count)
-    yield from rounds.format_medians(results, COLUMNS, "Version")
-    yield ""
-    yield from rounds.format_ratios(results, [names], list(COLUMNS))
-    yield ""
-    yield f"{round_count} rounds · Python {sys.version.split()[0]}"
-
-
-def _measure_version(code: Path) -> list[float]:
-    """Measure in a new process, in which the client also comes from the ``tq`` package in the directory ``code``."""
-    program = f"from {__name__} import measure; print(list(measure(3, has_worker=True)))"
-    environ = {**os.environ, "PYTHONPATH": _search_path(code)}
-    figures: list[float] = json.loads(subprocess.check_output([sys.executable, "-P", "-c", program], env=environ))
-    return figures
-
-
-def _search_path(code: Path) -> str:
-    return os.pathsep.join([str(code), str(ROOT)])
-
-
 def measure(node_count: int, *, has_worker: bool) -> tuple[float, float, float, float]:
     """Submit tasks one at a time, and return the calls per task in the order of ``COLUMNS``."""
     with Sandbox("tq-peers-") as sandbox:
@@ -86,7 +48,7 @@ def measure(node_count: int, *, has_worker: bool) -> tuple[float, float, float, 
         environ = {
             "PEERS_PIPE": str(runs.path),
             "PEERS_COUNTS": str(counts_path),
-            "PYTHONPATH": _search_path(Path(tq.__file__).parents[1]),
+            "PYTHONPATH": str(ROOT),
         }
         nodes = [sandbox.broker(SETTINGS)] if node_count == 1 else sandbox.brokers(node_count, SETTINGS)
         for node in nodes:
@@ -99,10 +61,10 @@ def measure(node_count: int, *, has_worker: bool) -> tuple[float, float, float, 
         for worker in workers:
             worker.start()
         app = App(brokers=leader.address)
-        task = app.task(name="tests.tools.peers.on_tq.ran")(lambda: None)
+        task = app.task(name="tests.tools.peers.on_tq.ran")(mark.run_task)
 
         def operate() -> None:
-            task.submit()
+            task.submit(mark.DOCUMENT)
             for worker in workers:
                 runs.wait(1, worker)
 

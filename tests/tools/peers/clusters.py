@@ -16,7 +16,7 @@ from tq.bench.processes import Sandbox
 
 NODES = 3
 TQ, RABBITMQ = "tq, three nodes", "RabbitMQ, three nodes"
-ZONES_COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Start latency (ms)": ".1f"}
+ZONES_COLUMNS = {"Single submissions (tasks/s)": ",.0f", **tasks.LATENCY_COLUMNS}
 DELAY_COLUMNS = {
     "Added round trip (ms)": ".2f",
     "Sync (ms)": ".2f",
@@ -40,7 +40,7 @@ def zones_table(only: str, round_count: int) -> Iterator[str]:
     results = {name: [row[:split] for row in rows] for name, rows in figures.items()}
     delays = {name: [row[split:] for row in rows] for name, rows in figures.items()}
     yield from rounds.format_medians(results, ZONES_COLUMNS)
-    yield from _format_ratios(results, ("Submissions", "Start latency (lower is better)"))
+    yield from _format_ratios(results, ("Submissions", *tasks.LATENCY_HEADINGS))
     yield ""
     yield from rounds.format_medians(delays, DELAY_COLUMNS, "Measured delays")
     yield from _format_versions(round_count)
@@ -59,12 +59,12 @@ def _start_in_zones(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]
     testbed = Testbed(_peer(name, zones), sandbox)
 
     def measure() -> rounds.Figures:
-        latency_ms = testbed.measure_median_start_latency()
+        latencies_ms = testbed.measure_start_latencies()
         before = zones.read_counters()
         count, fastest_ms = testbed.submit_singly()
         delays = verify_delays(name, before, zones.read_counters(), count, fastest_ms)
         testbed.drain(count)  # At this submission rate, the backlog is too short to measure a worker's throughput.
-        return count / tasks.SECONDS, latency_ms, *delays
+        return count / tasks.SECONDS, *latencies_ms, *delays
 
     return measure
 

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import os
 
+Document = dict[str, str]
+DOCUMENT: Document = {f"field{number:02}": "x" * 38 for number in range(20)}
+"""Every task's argument, which is 1 KB as JSON."""
+
 _pipes: dict[int, int] = {}  # by process ID, because some workers fork
+
+
+def run_task(document: Document) -> None:
+    assert document == DOCUMENT
+    ran()
 
 
 def ran() -> None:

@@ -12,8 +12,8 @@ app.conf.broker_transport_options = {"confirm_publish": True}  # RabbitMQ confir
 
 
 @app.task(acks_late=True)
-def ran() -> None:
-    mark.ran()
+def ran(document: mark.Document) -> None:
+    mark.run_task(document)
 
 
 submit = ran.delay

@@ -11,8 +11,8 @@ dramatiq.set_broker(RedisBroker(url=os.environ["PEERS_BROKER"]))
 
 
 @dramatiq.actor
-def ran() -> None:
-    mark.ran()
+def ran(document: mark.Document) -> None:
+    mark.run_task(document)
 
 
 submit = ran.send

@@ -10,8 +10,8 @@ huey = RedisHuey("peers", url=os.environ["PEERS_BROKER"], results=False)
 
 
 @huey.task()
-def ran() -> None:
-    mark.ran()
+def ran(document: mark.Document) -> None:
+    mark.run_task(document)
 
 
 submit = ran

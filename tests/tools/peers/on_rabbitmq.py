@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from typing import Any
 
@@ -23,26 +24,26 @@ def _channel() -> Any:
 _publishing: list[Any] = []
 
 
-def submit() -> None:
+def submit(document: mark.Document) -> None:
     """Publish a message, and return when a quorum has synced it."""
     if not _publishing:
         _publishing.append(_channel())
         _publishing[0].confirm_delivery()
         for _ in range(NACKS_MAX):  # A new queue rejects messages until it has a leader.
             try:
-                _publish()
+                _publish(document)
                 return
             except pika.exceptions.NackError:
                 pass
-    _publish()
+    _publish(document)
 
 
-def _publish() -> None:
-    _publishing[0].basic_publish("", QUEUE, b"x", mandatory=True)
+def _publish(document: mark.Document) -> None:
+    _publishing[0].basic_publish("", QUEUE, json.dumps(document).encode(), mandatory=True)
 
 
-def _run(channel: Any, method: Any, _properties: Any, _body: bytes) -> None:
-    mark.ran()
+def _run(channel: Any, method: Any, _properties: Any, body: bytes) -> None:
+    mark.run_task(json.loads(body))
     channel.basic_ack(method.delivery_tag)
 
 

@@ -10,5 +10,5 @@ from tests.tools.peers import mark
 queue = Queue("default", connection=Redis.from_url(os.environ["PEERS_BROKER"]))
 
 
-def submit() -> None:
-    queue.enqueue(mark.ran, result_ttl=0)
+def submit(document: mark.Document) -> None:
+    queue.enqueue(mark.run_task, document, result_ttl=0)

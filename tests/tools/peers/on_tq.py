@@ -7,8 +7,8 @@ app = App()
 
 
 @app.task
-def ran() -> None:
-    mark.ran()
+def ran(document: mark.Document) -> None:
+    mark.run_task(document)
 
 
 submit = ran.submit

@@ -11,21 +11,23 @@ import math
 import sys
 import time
 
+from tests.tools.peers.mark import DOCUMENT
+
 
 def main() -> None:
     submit, seconds = importlib.import_module(sys.argv[1]).submit, float(sys.argv[2])
-    submit()  # connects
+    submit(DOCUMENT)  # connects
     print("ready", flush=True)
     if seconds:
         count, fastest, end = 0, math.inf, time.monotonic() + seconds
         while (started := time.monotonic()) < end:
-            submit()
+            submit(DOCUMENT)
             fastest = min(fastest, time.monotonic() - started)
             count += 1
         print(count, fastest * 1000, flush=True)
     else:
         for _line in sys.stdin:
-            submit()
+            submit(DOCUMENT)
 
 
 if __name__ == "__main__":

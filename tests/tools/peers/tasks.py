@@ -1,4 +1,4 @@
-"""Compares task queues with minimal tasks.
+"""Compares task queues with tasks that receive 1 KB of JSON and do no work.
 
 In every system, an accepted task is on disk. Redis syncs its log before each response, as tq does. RabbitMQ uses a
 quorum queue, or publisher confirms with Celery.
@@ -7,6 +7,7 @@ quorum queue, or publisher confirms with Celery.
 from __future__ import annotations
 
 import os
+import random
 import statistics
 import subprocess
 import sys
@@ -22,13 +23,16 @@ from tests.tools.peers import rabbitmq, rounds
 from tests.tools.peers.common import ROOT, Runs, tq
 from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
-SECONDS = 4.0
+SECONDS = 3.0
 LATENCY_SAMPLES = 200
+MEAN_PAUSE_SECONDS = 0.01
 READY_SECONDS_MAX = 30.0
 BIN = Path(sys.executable).parent
 TQ_WORKER = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
-RATIO_HEADINGS = ("Submissions", "Throughput", "Start latency (lower is better)")
-COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Worker throughput (tasks/s)": ",.0f", "Start latency (ms)": ".1f"}
+LATENCY_HEADINGS = ("Start latency, random arrivals", "Start latency, back to back")
+LATENCY_COLUMNS = {f"{heading} (ms)": ".1f" for heading in LATENCY_HEADINGS}
+RATIO_HEADINGS = ("Submissions", "Throughput", *LATENCY_HEADINGS)
+COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Worker throughput (tasks/s)": ",.0f", **LATENCY_COLUMNS}
 
 
 @attrs.frozen
@@ -79,23 +83,26 @@ class Testbed:
             "PYTHONPATH": str(ROOT),
         }
 
-    def measure(self) -> tuple[float, float, float]:
+    def measure(self) -> rounds.Figures:
         """Run one round, and return its figures in the order of ``COLUMNS``. The queue is empty again afterwards."""
-        latency_ms = self.measure_median_start_latency()
+        latencies_ms = self.measure_start_latencies()
         count, _fastest_ms = self.submit_singly()
-        return count / SECONDS, self.drain(count), latency_ms
+        return count / SECONDS, self.drain(count), *latencies_ms
 
-    def measure_median_start_latency(self) -> float:
-        """Return the median time from a submission until the task runs, in milliseconds."""
+    def measure_start_latencies(self) -> tuple[float, float]:
+        """Return the median milliseconds from a submission until the task runs, for each of ``LATENCY_COLUMNS``."""
         runs = self._runs
+        arrivals = random.Random(0)  # Every system gets the same pauses.
+        pauses_s = [arrivals.expovariate(1 / MEAN_PAUSE_SECONDS) for _ in range(LATENCY_SAMPLES)]
         worker = self._start_worker()
         with self._start_submitter(0) as submitter:
             runs.wait(1, worker)  # The worker has run the submitter's warm-up task, so it is ready.
             runs.discard_until_quiet()  # A worker that was killed in the previous round can leave tasks behind.
-            latencies_ms = [measure_start_latency(submitter, runs, worker) for _ in range(LATENCY_SAMPLES)]
+            back_to_back_ms = [measure_start_latency(submitter, runs, worker) for _ in range(LATENCY_SAMPLES)]
+            random_ms = [measure_start_latency(submitter, runs, worker, pause_s) for pause_s in pauses_s]
             submitter.communicate()
         stop(worker)
-        return statistics.median(latencies_ms)
+        return statistics.median(random_ms), statistics.median(back_to_back_ms)
 
     def submit_singly(self) -> tuple[int, float]:
         """Submit for ``SECONDS`` without a worker. Return the number of tasks and the fastest call's milliseconds."""
@@ -141,8 +148,10 @@ def stop(worker: Process) -> None:
         worker.kill_group()
 
 
-def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> float:
+def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process, pause_s: float = 0) -> float:
     assert submitter.stdin is not None
+    if pause_s:
+        time.sleep(pause_s)
     started_s = time.perf_counter()
     submitter.stdin.write("\n")
     submitter.stdin.flush()
