@@ -20,12 +20,12 @@ from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.old_names import OldContextNames, OldSideStateNames
 from tq.worker.attempts.value_outbox import ValueOutbox
 from tq.worker.durable.continue_request import ContinueRequest
-from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.handlers import PermanenceCheck
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
+    from tq.worker.durable.step_log import StepLog
 
 LAZY_INIT_LOCK: Final = new_lock()
 """Guards an attempt's early submissions and lazily created state. It is shared because few attempts need it."""

@@ -1,0 +1,61 @@
+"""Budgets for what a submitting process loads. They count modules and compiled classes, because times vary.
+
+If your change exceeds a budget, keep the new module out of the submitter's imports, or declare its classes with
+``tq.util.records``. Raise the budget only for code that a submission needs.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+
+import pytest
+
+SUBMIT = """
+import contextlib, sys, tq
+app = tq.App(sys.argv[1], timeout=0.01)
+@app.task(name="double")
+def double(number: int) -> int: ...
+with contextlib.suppress(tq.BrokerUnavailable):
+    double.submit(1)
+"""
+CELERY = """
+import celery, sys
+celery.Celery(broker=f"tq://{sys.argv[1]}").connection_for_write().transport
+"""
+REPORT = """
+import json, sys
+classes = {
+    cls for name, module in sys.modules.items() if name.startswith("tq.") for cls in vars(module).values()
+    if isinstance(cls, type) and isinstance(vars(cls).get("__attrs_attrs__"), tuple)
+}
+print(json.dumps([list(sys.modules), [cls.__name__ for cls in classes]]))
+"""
+COMPILED_CLASSES_MAX = 30
+UNNEEDED = {
+    "anyio", "asyncio", "celery.worker.request", "lmdb", "sqlite3", "structlog", "trio",
+    "tq.app.durable.step_call", "tq.broker", "tq.worker.core", "tq.worker.durable.step_log",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("program", "modules_max"),
+    [(SUBMIT, 250), (CELERY, 160)],
+    ids=["app", "celery"],
+)
+def test_submitter_stays_within_its_budget(program: str, modules_max: int) -> None:
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed_port.getsockname()[1]}"
+        modules, classes = json.loads(subprocess.check_output([sys.executable, "-c", program + REPORT, address]))
+    assert not UNNEEDED.intersection(modules)
+    assert len([name for name in modules if name.startswith("tq.")]) <= modules_max
+    assert "TaskSpec" in classes
+    assert len(classes) <= COMPILED_CLASSES_MAX
+
+
+def test_type_hint_loads_the_replay_engine() -> None:
+    program = "import tq, typing; print(typing.get_type_hints(tq.Context.ensure_step_log)['return'].__name__)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "StepLog"
