@@ -80,7 +80,8 @@ class AsyncioLoop(HandoffLoop):
     def _stop(self, attempt: RunningAttempt) -> None:
         task = self._tasks.get(attempt)
         if task is not None:
-            task.cancel()
+            # Let a new task start first. If it were cancelled before that, `_run` would never report an outcome.
+            self._loop.call_soon(task.cancel)
 
     def _shut_down(self) -> None:
         self._closed.set()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
-from tq import BrokerUnavailable, InvalidRequest, InvalidState, Retry
+from tq import App, BrokerUnavailable, InvalidRequest, InvalidState, Retry
 from tq.sim.checkers.violation import InvariantViolation
 from tq.store.tables import Table
 from tq.testing import cluster
@@ -150,3 +150,24 @@ def test_lost_task_is_detected() -> None:
 def test_final_checks_can_be_disabled() -> None:
     with cluster(3, check=False) as nodes:
         nodes._runtime.hosts["n2"].store.txn.put(Table.TASKS, b"\0" * 16, b"nonsense")
+
+
+def test_worker_killed_before_an_asyncio_handler_starts() -> None:
+    app, calls = App(runtime="asyncio"), []
+
+    @app.task(name="child")
+    async def child() -> None:
+        calls.append("child")
+
+    @app.task(name="parent")
+    def parent() -> None:
+        child.options(idempotency_key="child").submit()
+
+    with cluster(3, lease=5) as nodes:
+        nodes.use(app)
+        nodes.worker(app, name="first").kill("handled")
+        handle = parent.submit()
+        nodes.run_until_idle()
+        nodes.worker(app, name="second")
+        nodes.run_until_done()
+        assert (handle.status().crashes, calls) == (1, ["child"])
