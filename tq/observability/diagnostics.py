@@ -227,8 +227,8 @@ def _check_limit(limit: Limit) -> Problem | None:
         "now",
         f"{text}: {limit.error}" if limit.error else text,
         limit.name,
-        action="fix the cause at the provider, then resume the limit",
-        command=quote_command("tq limits resume {}", limit.name),
+        action="fix the cause at the provider, and the calls continue automatically",
+        command=quote_command("tq limits show {}", limit.name),
         count=max(1, limit.waiting),
     )
 

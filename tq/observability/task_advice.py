@@ -35,7 +35,7 @@ _BY_DEAD_REASON: Final = {
 
 
 def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[Suggestion]:
-    """Return advice for a pending or failed task, given the ``facts`` that the broker's ``explain`` returned.
+    """Return advice for a pending, snoozed or failed task, given the ``facts`` that the broker's ``explain`` returned.
 
     ``workers`` are the connected workers. If none handles the task's type, similar names among their types point to a
     typo.
@@ -43,6 +43,8 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
     match facts["state"]:
         case "pending":
             return _suggest_for_pending(facts, workers)
+        case "scheduled" | "waiting" if facts.get("snooze_error"):
+            return [Suggestion("a snooze uses no attempt, so it repeats until the cause of this error is gone")]
         # Compensation of the task's steps has started. Each compensation (undo) that was rejected or has failed needs
         # the operator's attention.
         case "dead" | "cancelled" if facts.get("is_undone"):

@@ -148,6 +148,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
     if divergence := facts.get("divergence"):
         return _suggest_resolutions(id, divergence)
     match facts["state"]:
+        case "scheduled" | "waiting" if fixes:
+            return fixes
         case "scheduled":
             return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
         case "waiting" if facts.get("reason") == "unanswered":  # The task is itself a promise.

@@ -119,6 +119,8 @@ def explain(
     if limit.get("name") == "named" and "opens_in_ms" not in limit:
         holders = filter(is_visible, list_slot_holders(txn, limit["limit"], limit["key"]))
         limit["held_by"] = list(islice(holders, LISTED_TASKS_MAX))
+        if limit["held_by"]:
+            sentence += f"; task {limit['held_by'][0].hex()} holds a slot"
     return sentence + _explain_hooks(txn, task, facts, is_visible), facts
 
 
