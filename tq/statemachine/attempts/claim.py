@@ -56,7 +56,7 @@ _STARTED: Final = int(EventKind.STARTED)
 _PENDING: Final = int(State.PENDING)
 _RUNNING: Final = int(State.RUNNING)
 # A result's time to live matters only at completion.
-_GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED)
+_GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED | t.HAS_PARENTS)
 _LAST_POSITION: Final = b"\xff" * keys.READY_POSITION.size
 
 
@@ -398,7 +398,7 @@ def _grant_rows(
         if prefix not in header_classes:
             header_classes[prefix] = _parse_header_class(prefix, id)
         header_class = header_classes[prefix]
-        if header_class is None:
+        if header_class is None or (header_class.has_parents and _needs_built_grant(ctx, ready_rows[index][0], raw)):
             task = t.unpack(id, raw)
             if task.limits is not None:
                 is_limited = True
@@ -521,6 +521,12 @@ def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
     # The 0 is the task's reason code, which a running task does not have.
     is_plain = version == RECORD_VERSION and not flags & _GENERAL_PATH_FLAGS
     return HeaderClass(_RUNNING, flags, 0, priority, queue, type_) if is_plain else None
+
+
+def _needs_built_grant(ctx: ApplyContext, ready_key: bytes, raw: bytes) -> bool:
+    """Return whether a hook or a task with dependencies has inputs, a reason to keep, or possibly a former name."""
+    _queue, lane = keys.READY_PAIR.unpack_from(ready_key)
+    return bool(lane & feature_queues.NEEDS_INPUTS or raw[t.REASON_OFFSET] or ctx.hooks.orphaned)
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:

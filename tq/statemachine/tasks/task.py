@@ -433,13 +433,14 @@ class HeaderClass:
     Claims and reports use it to update many such tasks in bulk.
     """
 
-    __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
+    __slots__ = ("band", "count", "has_parents", "header_bytes", "is_limited", "new_prefix", "queue", "type")
 
     def __init__(self, state: int, flags: int, reason: int, priority: int, queue: int, type_: int) -> None:
         """Precompute the values that a claim or report needs to move many similar tasks to the new ``state``."""
         # These bytes replace the start of each task's stored header.
         self.new_prefix = HEADER_CLASS.pack(RECORD_VERSION, state, flags, reason, priority, queue, type_)
         self.is_limited = bool(flags & LIMITED)  # The tasks have an order key, concurrency key or rate key.
+        self.has_parents = bool(flags & HAS_PARENTS)
         # The length of the part of the header that precedes the session and the worker's name.
         self.header_bytes = HEADER_BYTES + (LIMITS.size if self.is_limited else 0)
         self.queue = queue
