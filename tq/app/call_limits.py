@@ -11,6 +11,7 @@ import attrs
 
 from tq.app.arguments import Parameters
 from tq.app.limit import Limit, about, to_limits
+from tq.client.limit_offers import DeclaredUses, Offer
 from tq.errors import InvalidRequest
 from tq.model import named_limits
 from tq.model.named_limits import LimitUse
@@ -26,8 +27,16 @@ class CallLimits:
         self._parameters = parameters
         self.limits = to_limits(owner, limits)
         self.samples = {use.name: use for use in self.sample_uses()}
+        # Only a manifest can make a quota count tasks.
+        self._offers = [Offer(limit.name, limit.kind, str(limit.value)) for limit in self.limits if not limit.once]
         self.slot_names = {limit.name for limit in self.limits if limit.kind == "concurrency"}
         _check_counts(owner, self.sample_uses())
+
+    def with_offers(self, uses: Uses) -> Uses:
+        """Attach the declared values to a call's uses, so that the client can declare them."""
+        declared = DeclaredUses(uses)
+        declared.offers = self._offers
+        return declared
 
     def sample_uses(self) -> Uses:
         """Return the uses of a typical call, with placeholders for keys and costs."""

@@ -321,7 +321,8 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
                 if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
                     fields.pop(limit, None)
         if self.call_limits is not None:
-            fields = {**fields, "limits": to_uses(self.call_limits.bind(args, kwargs, takes))}
+            uses = to_uses(self.call_limits.bind(args, kwargs, takes))
+            fields = {**fields, "limits": self.call_limits.with_offers(uses)}
         if fields is not self._static_fields and (context := CURRENT.get(None)) is not None:
             note_child(context, self.call_limits, fields)
         if _is_rewritten_by_replay(fields) or (

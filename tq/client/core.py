@@ -71,6 +71,7 @@ from tq.client.calls import (
     encode_call,
     has_grants,
 )
+from tq.client.limit_offers import Offer, accepts_offers
 from tq.client.notices import Notices
 from tq.client.parent_task import WithParent
 from tq.client.requests import Connection
@@ -636,6 +637,9 @@ class ClientCore:
         if self.notices is not None:
             self.notices.on_connected()
         self.hello = hello
+        if not accepts_offers(hello):
+            for call in [call for call in self._queue if isinstance(call.make_request, Offer)]:
+                self.give_up(call)
         self.state = State.READY
         self._move_target = None
         self._failed_connections = 0

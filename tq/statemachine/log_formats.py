@@ -98,3 +98,5 @@ CHILD_RETRIES_FORMAT: Final = 7
 """Retrying a durable task also retries the children that were cancelled with it."""
 SNOOZE_ERRORS_FORMAT: Final = 7
 """Tasks and limits store the exception behind a snooze, and limits count their consecutive pauses."""
+OFFERED_LIMITS_FORMAT: Final = 7
+"""A submitter can declare a limit that no worker declares."""

@@ -416,3 +416,35 @@ def test_chained_argument_is_retained_until_the_hook_has_read_it(broker, is_grou
     assert calls == [(["acme"] if is_group else "acme", 2, 1)]
     broker.advance(3 * 24 * 3600)
     assert list(broker.client.list_all(queue="default")) == []
+
+
+# ---- Limits that only a submitter declares ----
+
+SUBMISSIONS = {
+    "single": lambda task: [task.submit() for _ in range(3)],
+    "batch": lambda task: task.submit_many([()] * 3),
+    "group": lambda task: group([task.task() for _ in range(3)]).submit(),
+}
+
+
+def count_completed(broker, task, form="batch"):
+    broker.use(task.app)
+    SUBMISSIONS[form](task)
+    broker.advance(5)
+    return len(broker.client.list(state="completed").tasks)
+
+
+@pytest.mark.parametrize("form", SUBMISSIONS)
+def test_submitters_limit_is_enforced_and_follows_its_deploys(broker, form):
+    start(broker, declare(App()))
+    assert count_completed(broker, with_quota(quota="1/d"), form) == 1
+    assert count_completed(broker, with_quota(quota="4/d"), form) == 4
+
+
+def test_worker_replaces_a_submitters_limit_but_not_the_reverse(broker):
+    count_completed(broker, with_quota(rate="9/s"))
+    worker = start(broker, with_quota(quota="2/d"))
+    assert count_completed(broker, with_quota(quota="9/d")) == 2
+    start(broker, declare(App()))
+    worker.stop()
+    assert count_completed(broker, with_quota(quota="1/d")) == 9, "a retired limit must stay retired"

@@ -10,6 +10,7 @@ from tests.unit.client.rig import CoreRig
 from tq.client import core as c
 from tq.client.calls import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.client.core import Close, Connect, State, Wait
+from tq.client.limit_offers import Offer
 from tq.client.parent_task import WithParent
 from tq.errors import (
     Backpressure,
@@ -947,3 +948,11 @@ def test_submission_is_repeated_without_its_parent_at_an_old_broker() -> None:
         assert (request.specs, request.parent) == ([b"spec"], parent)
         rig.reply_error(request.rid, Unsupported("too many fields"))
     assert isinstance(call.error, Unsupported)
+
+
+def test_limit_is_not_offered_to_an_old_broker() -> None:
+    rig = CoreRig()
+    rig.core.start(Offer("api", "rate", "1/s"), None)
+    rig.core.start(lambda rid: m.SubmitTask(rid, [b"spec"]), None)
+    rig.connect()
+    assert list(map(type, rig.read())) == [m.SubmitTask]

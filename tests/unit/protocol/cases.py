@@ -653,6 +653,14 @@ CASES: list[tuple[Message, str]] = [
         "0000001a 2e 871819636170696570617573656674656e616e74f6f619ea60",
     ),
     (
+        m.OfferLimit(5, "api", "rate", "5/s"),
+        "00000010 50 840563617069647261746563352f73",
+    ),
+    (
+        m.OfferLimitReply(5, 42),
+        "00000005 d0 8205182a",
+    ),
+    (
         m.ChangeLimitReply(25, 42, None),
         "00000007 ae 831819182af6",
     ),

@@ -23,9 +23,10 @@ from tq.model import cbor
 from tq.model.named_limits import CHANGES, AcquireOutcome, LimitView, Settlement
 from tq.protocol import messages as m
 from tq.statemachine import commands
+from tq.statemachine.commands.named_limits import SUBMITTER
 from tq.statemachine.limits import rejected_calls
 from tq.statemachine.limits.limit_changes import not_found
-from tq.statemachine.log_formats import RESUME_WAKES_FORMAT
+from tq.statemachine.log_formats import OFFERED_LIMITS_FORMAT, RESUME_WAKES_FORMAT
 from tq.statemachine.views import limit_views
 
 CHANGE_BYTES: Final = 2_048
@@ -109,6 +110,17 @@ class LimitHandlers:
             )
 
         replica.when_applied(requester, message.rid, message.min_index, send)
+
+    @handles(m.OfferLimit)
+    def offer(self, requester: Requester, message: m.OfferLimit) -> None:
+        """Propose a submitter's declaration, unless it cannot apply or would end the downgrade window."""
+        machine, rid = self._replica.machine, message.rid
+        if machine.format < OFFERED_LIMITS_FORMAT or message.name in machine.manifests.limits:
+            requester.send(m.OfferLimitReply(rid, self._replica.applied_index))
+            return
+        command = commands.LimitsDeclare(SUBMITTER, [[message.name, message.kind, message.value]])
+        done = make_responder(requester, rid, lambda _result, index: m.OfferLimitReply(rid, index))
+        self._leadership.propose(command, 1, CHANGE_BYTES, done)
 
     @handles(m.ChangeLimit)
     def change(self, requester: Requester, message: m.ChangeLimit) -> None:

@@ -9,6 +9,8 @@ from tq.client.calls import RequestFactory
 from tq.client.core import ClientCore
 from tq.client.effects import Operation, R, SendRequest, expect_reply
 from tq.client.ids import IdGenerator, KeyedIdGenerator
+from tq.client.limit_offers import LimitOffers, accepts_offers
+from tq.client.task_records import TaskSpec
 from tq.client.validation import check_integer, check_text, to_ms
 from tq.system import Clock, Random
 
@@ -30,6 +32,7 @@ class BaseOperations:
         self.random = random
         self.timeout_ms = timeout_ms
         self.ids: IdGenerator | KeyedIdGenerator = IdGenerator(clock, random)
+        self._limit_offers = LimitOffers()
 
     def once(self, key: str) -> Self:
         """Return a copy whose IDs are derived from ``key``, which makes its requests idempotent."""
@@ -50,6 +53,10 @@ class BaseOperations:
         """Send one request, and return its reply after checking that it has the expected type."""
         reply = yield SendRequest(make_request, self.deadline_ms(timeout))
         return expect_reply(reply, reply_type)
+
+    def _offer_limits(self, specs: list[TaskSpec]) -> Operation[None]:
+        if self.core.hello is None or accepts_offers(self.core.hello):
+            yield from self._limit_offers.send(specs, self.clock.monotonic_ms())
 
     def new_id(self) -> bytes:
         """Generate a task or operation ID, as 16 bytes."""

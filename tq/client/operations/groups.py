@@ -191,6 +191,8 @@ class GroupOperations(SubmitOperations):
         if middleware is not None:
             tasks = [middleware.before(task) for task in tasks]
         ids, encoded_specs, rejections = self._encode_all(tasks)
+        if limited := [task for task in tasks if task.limits]:
+            yield from self._offer_limits(limited)
         size = sum(map(len, encoded_specs))
         if size > limits.BATCH_BYTES_MAX:
             raise PayloadTooLarge.of("specs", size, limits.BATCH_BYTES_MAX)

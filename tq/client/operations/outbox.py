@@ -217,6 +217,9 @@ def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> 
         while True:
             if isinstance(effect, SendRequest | StartRequest):
                 request = effect.make_request(0)
+                if isinstance(request, m.OfferLimit):
+                    effect = operation.send(None)
+                    continue
                 assert isinstance(request, m.SubmitTask), "submit methods send no other request"
                 requests.append(request)
                 reply: Any = m.SubmitReply(0, 0, [0] * len(request.specs), [0] * len(request.groups or []))

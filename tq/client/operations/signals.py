@@ -96,6 +96,8 @@ class SignalOperations(BaseOperations):
             keyed_ids = KeyedIdGenerator(_check_key("idempotency_key", idempotency_key, limits.KEY_CHARS_MAX))
             operation = keyed_ids.take(1)[0].to_bytes(limits.ID_BYTES, "big")
         receiver = self._encode_receiver(to)
+        if isinstance(to, TaskSpec):
+            yield from self._offer_limits([to])
         reply = yield from self.request(
             with_parent(lambda rid: m.Signal(rid, operation, receiver, name, content_type, data)),
             m.SignalReply,

@@ -97,6 +97,8 @@ class SubmitOperations(BaseOperations):
         raw = encode(spec, task_id)
         if len(raw) > limits.SPEC_BYTES_MAX:
             raise _too_large_error(spec)
+        if spec.limits:
+            yield from self._offer_limits([spec])
         reply = yield SendRequest(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
         item = expect_reply(reply, m.SubmitReply).items[0]
         # The broker abbreviates the usual result, a newly created pending task, as 0.
@@ -147,6 +149,8 @@ class SubmitOperations(BaseOperations):
         if self._middleware is not None:
             tasks = [self._middleware.before(task) for task in tasks]
         ids, encoded_specs, rejections = self._encode_all(tasks)
+        if limited := [task for task in tasks if task.limits]:
+            yield from self._offer_limits(limited)
         if atomic:
             outcomes = yield from self._submit_atomic(ids, encoded_specs, rejections, timeout)
         elif (

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import attrs
 
+from tq.limits import ID_BYTES
 from tq.model.named_limits import Settlement
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
 from tq.statemachine.log_formats import LIMITS_FORMAT, SNOOZE_ERRORS_FORMAT
+
+SUBMITTER: Final = bytes(ID_BYTES)
 
 
 @attrs.frozen
@@ -15,6 +20,8 @@ class LimitsDeclare(Command):
     """Replace the named limits that a worker's code declares, as ``[name, kind, value]``.
 
     The response is None, SessionLost, InvalidRequest or Conflict. After an error, nothing has changed.
+
+    From OFFERED_LIMITS_FORMAT on, the session ``SUBMITTER`` offers one limit that a submitter's code declares.
     """
 
     OP = Op.LIMITS_DECLARE

@@ -39,6 +39,7 @@ class Definition:
             reaches the keys in slices, and each key must first pay off its debt at the rates that applied until then.
         is_removed: Whether the last manifest that declared the limit has been superseded.
         kind_changed_ms: When the limit replaced a retired one of another kind, whose usage does not count.
+        is_offered: Whether only submitters have declared the limit. A worker's declaration then replaces it.
     """
 
     name: str
@@ -49,10 +50,15 @@ class Definition:
     former_rates: list[tuple[str, int]] = attrs.Factory(list)
     is_removed: bool = False
     kind_changed_ms: int = 0
+    is_offered: bool = False
 
     @property
     def is_retired(self) -> bool:
         return self.is_removed and not self.versions and self.override is None
+
+    @property
+    def may_change_kind(self) -> bool:
+        return self.is_retired or (self.is_offered and self.override is None)
 
     @property
     def value(self) -> LimitValue | None:
@@ -67,8 +73,8 @@ class Definition:
     def save(self, txn: Txn) -> None:
         versions, former_rates = list(map(list, self.versions.items())), list(map(list, self.former_rates))
         row: list[object] = [self.name, self.kind, self.declared, self.override, versions, former_rates]
-        if self.is_removed or self.kind_changed_ms:
-            row += [self.is_removed, self.kind_changed_ms]
+        if self.is_removed or self.kind_changed_ms or self.is_offered:
+            row += [self.is_removed, self.kind_changed_ms, self.is_offered]
         txn.put(Table.KEYS, keys.limit_definition(limit_id(self.name)), cbor.dumps(row))
 
 

@@ -6,22 +6,35 @@ moved in slices (the KEYS_SET timer).
 
 from __future__ import annotations
 
+from typing import Final
+
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound, SessionLost, TqError
 from tq.model import cbor
 from tq.model.named_limits import check_limit_key, check_limit_name, parse_value
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
+from tq.statemachine.commands.named_limits import SUBMITTER
 from tq.statemachine.limits import charges, key_limits, rejected_calls
 from tq.statemachine.limits.definitions import Definition, limit_id, without_key
 from tq.statemachine.limits.named_limit import NamedLimit
+from tq.statemachine.log_formats import OFFERED_LIMITS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
+
+OFFERED_NAMES_MAX: Final = limits.NAMED_LIMITS_MAX // 2
+"""Submitters add no name beyond this number, so that they cannot keep a worker from starting."""
 
 
 def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
     """Replace the limits that a worker session declares."""
     if command.session not in ctx.sessions:
+        if (
+            command.session == SUBMITTER
+            and len(command.declarations) == 1
+            and ctx.state_format >= OFFERED_LIMITS_FORMAT
+        ):
+            return _offer(ctx, *command.declarations[0])
         return SessionLost("cannot declare limits: the worker session has ended. Open a new session")
     values: dict[str, tuple[str, str]] = {}
     try:
@@ -39,6 +52,24 @@ def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
     if values:
         row = [[name, text] for name, (_kind, text) in values.items()]
         ctx.txn.put(Table.KEYS, keys.limits_declared_by(command.session), cbor.dumps(row))
+    return None
+
+
+def _offer(ctx: ApplyContext, name: str, kind: str, text: str) -> TqError | None:
+    """Let a submitter's value apply, unless a worker or an operator has defined the limit."""
+    known = ctx.named_limits.definitions.get(limit_id(name))
+    if not (len(ctx.named_limits.definitions) < OFFERED_NAMES_MAX if known is None else known.is_offered):
+        return None
+    try:
+        text = _check_value(ctx, check_limit_name("name", name), kind, text)
+    except (InvalidRequest, Conflict) as error:
+        return error
+    definition = _get_or_create(ctx, name, kind)
+    if definition.declared != text:
+        old_value, definition.declared, definition.is_offered = definition.value, text, True
+        definition.note_replaced(old_value, ctx.time_ms)
+        definition.save(ctx.txn)
+        _apply_value(ctx, name)
     return None
 
 
@@ -138,7 +169,7 @@ def _check_change(ctx: ApplyContext, command: LimitChange) -> str | None:
 def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None, *, may_replace: bool = True) -> str:
     value = parse_value(kind, text)
     definition = ctx.named_limits.definitions.get(limit_id(name))
-    if definition is not None and definition.kind != kind and not (may_replace and definition.is_retired):
+    if definition is not None and definition.kind != kind and not (may_replace and definition.may_change_kind):
         raise Conflict(
             f"limit {name!r} is a {definition.kind} limit and cannot become a {kind} limit. Use another name, or stop "
             "the workers that declare it and delete it with `tq limits unset`",
@@ -160,7 +191,7 @@ def _check_capacity(ctx: ApplyContext, names: list[str]) -> None:
 
 
 def _get_or_create(ctx: ApplyContext, name: str, kind: str) -> Definition:
-    """Return a limit's definition. A retired one of another kind is replaced."""
+    """Return a limit's definition. One of another kind is replaced."""
     definitions, id = ctx.named_limits.definitions, limit_id(name)
     if id in definitions and definitions[id].kind != kind:
         definitions[id] = Definition(name, kind, kind_changed_ms=ctx.time_ms)
@@ -171,7 +202,7 @@ def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: 
     """Change the number of sessions that declare a value, and let the newest declared value apply."""
     old_value, was_retired, versions = definition.value, definition.is_retired, definition.versions
     if count > 0:
-        definition.is_removed = False
+        definition.is_removed = definition.is_offered = False
     versions[text] = versions.get(text, 0) + count
     if not versions[text]:
         del versions[text]

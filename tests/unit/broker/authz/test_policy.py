@@ -79,6 +79,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
     m.Limits: [(), ("salaries",)],
     m.Hooks: [(), ("work",)],
+    m.OfferLimit: [("salaries", "rate", "5/s")],
     m.ChangeLimit: [("salaries", "resume")],
     m.AcquireLimits: [(SESSION, HIDDEN, 1, 2, [[name, None, 1]]) for name in ("mail", "salaries")],
     m.SettleLimits: [(SESSION, [[HIDDEN, 1, 2, [], False, pause]]) for pause in (None, ["salaries", None, 5])],
@@ -210,7 +211,7 @@ class Cluster:
         """Return everything that an unrestricted client can see of the hidden queue."""
         admin = self.admin
         tasks = [row["id"] for row in admin.call(m.ListTasks, {"queue": "salaries"}).tasks]
-        ages = {"oldest_ready_age_ms": 0, "oldest_blocked_age_ms": 0}
+        ages = {"oldest_ready_age_ms": 0, "oldest_blocked_age_ms": 0, "oldest_stalled_age_ms": 0}
         admin.call(m.Heartbeat, self.theirs, [], {"running": len(tasks), "completed": len(tasks), "slots": 4})
         return (
             [admin.get(id) for id in tasks],

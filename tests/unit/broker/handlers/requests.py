@@ -39,6 +39,7 @@ REQUESTS = {
     m.PeekSignal: (task_id(1), "pay"),
     m.Settle: (task(9, promise=True), [0, ["text/plain", b"yes"]]),
     m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": cron_task()}]]),
+    m.OfferLimit: ("offered", "rate", "5/s"),
     m.ChangeLimit: ("api", "set", None, "rate", "5/s"),
     m.Limits: (),
     m.Hooks: (),
