@@ -253,7 +253,10 @@ def _check_declared_queues(client: Client) -> Iterator[Row]:
 
 
 def _check_limits(client: Client) -> Iterator[Row]:
-    """Yield a problem for each undeclared limit that tasks use, because the broker does not enforce it."""
+    """Yield a problem for each undeclared limit that tasks use, because the broker does not enforce it.
+
+    Yield a note for each limit that may be left over from a deploy. Those of 0.5.0 workers are never retired.
+    """
     try:
         limits = client.limits()
     except (PermissionDenied, Unsupported):  # The API key may not list limits, or the broker has none.
@@ -268,6 +271,12 @@ def _check_limits(client: Client) -> Iterator[Row]:
                 f"declare it with `app.limit`, or run `{quote_command('tq limits set {} --rate RATE', limit.name)}`"
             )
             yield _build_finding(None, "limits", text, is_problem=True)
+        elif limit.source == "code" and limit.waiting and not limit.workers:
+            text = (
+                f"Pending tasks need the limit {limit.name}, which no connected worker declares. If a deploy has removed "
+                f"or renamed it, release them with `{quote_command('tq limits unset {}', limit.name)}`"
+            )
+            yield _build_finding(None, "limits", text, state_otherwise="note")
 
 
 def _check_schedules(client: Client) -> Iterator[Row]:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.cli.fake import FakeClient, run
 from tq import App
+from tq.cli.commands import doctor
 from tq.testing import memory_broker
 
 METHODS = ("limits", "set_limit", "unset_limit", "pause_limit", "resume_limit")
@@ -87,3 +88,15 @@ def test_quota_reports_its_remaining_units(broker):
     assert remaining("acme") == 6
     broker.advance(24 * 3600)
     assert remaining("acme") == 20
+
+
+def test_doctor_names_a_limit_that_has_a_backlog_but_no_worker(broker):
+    app = App()
+    call = app.task(name="call", limits=[app.limit("daily", quota="1/d")])(lambda: None)
+    worker = broker.run(app)
+    call.submit_many([(), ()])
+    broker.advance(1)
+    assert list(doctor._check_limits(broker.client)) == []
+    worker.stop()
+    (finding,) = doctor._check_limits(broker.client)
+    assert "tq limits unset daily" in str(finding)
