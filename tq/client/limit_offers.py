@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
 from tq import limits
 from tq.client.calls import Call
@@ -12,11 +12,13 @@ from tq.client.task_records import TaskSpec
 from tq.model.manifest import FEATURE as MANIFESTS_FEATURE
 from tq.model.named_limits import LimitUse
 from tq.protocol import messages as m
+from tq.util.records import frozen
 
 REPEAT_MS: Final = limits.MINUTE_MS
 
 
-class Offer(NamedTuple):
+@frozen
+class Offer:
     """A limit's declaration, which is also the factory of its request."""
 
     name: str
@@ -24,7 +26,7 @@ class Offer(NamedTuple):
     value: str
 
     def __call__(self, rid: int) -> m.OfferLimit:
-        return m.OfferLimit(rid, *self)
+        return m.OfferLimit(rid, self.name, self.kind, self.value)
 
 
 def accepts_offers(hello: m.HelloReply) -> bool:
