@@ -57,7 +57,12 @@ def create_key_value(client, id):
 
 
 def http(path):
-    return lambda node, id: node.web.request("GET", path.format(id)).status == 200
+    def read(node, id):
+        response = node.web.request("GET", path.format(id))
+        assert response.status == 200, response.body
+        return response
+
+    return read
 
 
 def on_channel(call):
@@ -79,7 +84,7 @@ READS = {
         "signal": lambda node, id: node.client.signal(id, "go", b""),
         "cli": lambda node, id: tq_within("status", id[:30], brokers=node.address).returncode == 0,
         "http": http("/tasks/{}"),
-        "http-wait": http("/tasks/{}?wait=0.01"),
+        "http-wait": http("/tasks/{}?wait=0.001"),
         "http-steps": http("/tasks/{}/steps"),
         "http-values": http("/tasks/{}/values"),
     },

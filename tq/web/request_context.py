@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import attrs
 
 from tq.client.async_client import AsyncClient
+from tq.client.models import TaskInfo
+from tq.errors import BrokerUnavailable
 from tq.web.client_pool import ResponseCache
 
 
@@ -27,3 +30,10 @@ class RequestContext:
     idempotency_key: str | None
     wait_for_disconnect: Callable[[], Awaitable[None]]
     cache: ResponseCache
+
+    async def wait_for_task(self, id: str, seconds: float) -> TaskInfo:
+        """Return a task or group once it has finished, or raise ``WaitTimeout``."""
+        if seconds:
+            with suppress(BrokerUnavailable):  # A short wait can end before a new client has connected.
+                return await (await self.get_long_poll_client()).wait(id, seconds)
+        return await self.client.wait(id, 0)

@@ -22,7 +22,7 @@ async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInf
     """
     if wait:
         try:
-            await (await context.get_long_poll_client()).wait(id, wait)
+            await context.wait_for_task(id, wait)
         except WaitTimeout:
             pass  # Return the group in its current state.
     return await context.client.group(id)

@@ -340,7 +340,7 @@ async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
     """
     if wait:
         try:
-            await (await context.get_long_poll_client()).wait(id, wait)
+            await context.wait_for_task(id, wait)
         except WaitTimeout:
             pass  # Return the task in its current state.
     info = await context.client.get(id)
@@ -372,11 +372,10 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawCont
 
     The status is 409 if there is no result yet. ``wait`` is the maximum number of seconds to wait for the result.
     """
-    client = await context.get_long_poll_client() if wait else context.client
-    info = await client.wait(id, wait)
+    info = await context.wait_for_task(id, wait)
     # A Celery task's result is stored separately, and only ``get`` reads it.
     if info.state == "completed" and not info.result:
-        info = await client.get(id)
+        info = await context.client.get(id)
     if info.state in ERRORS_BY_STATE:
         cause = AttemptError.decode(info.error).summary if info.error else info.reason or ""
         raise ERRORS_BY_STATE[info.state](f"task {id} is {info.state}{f': {cause}' if cause else ''}")
