@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
@@ -133,6 +134,14 @@ def test_pydantic_ai_agent(serve, way):
         return await way(agent)
 
     check_recipe(serve, app, ask, COMPLETION)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_blocking_agent_in_virtual_time(serve, is_streamed):
+    recipe = {"__name__": __name__}
+    exec(RECIPE + BLOCKING_TASK.replace("is_streamed: bool", f"is_streamed: bool = {is_streamed}"), recipe)
+    with asyncio.Runner():  # This closes the loop that the agent uses.
+        check_recipe(serve, recipe["app"], recipe["ask"], COMPLETION)
 
 
 def test_pydantic_ai_agent_in_a_blocking_task(serve):
