@@ -25,7 +25,9 @@ class _Placeholder:
         self._name = name
 
     def __get__(self, instance: object, owner: type) -> Any:
-        record = next(cls for cls in owner.__mro__ if "_run_attrs" in vars(cls))
+        # Newer versions of `inspect.signature` bind `__init__` to the class, as if that were an instance.
+        used = instance if isinstance(instance, type) else owner
+        record = next(cls for cls in used.__mro__ if "_run_attrs" in vars(cls))
         _complete(record)
         member = inspect.getattr_static(record, self._name)
         return member.__get__(instance, owner) if hasattr(member, "__get__") else member
