@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
+from tq.limits import AWAITED_MAX, BATCH_TASKS_MAX, CLAIM_TASKS_MAX, SESSION_TASKS_MAX, STEP_LOG_ROWS_MAX
 from tq.model.cbor import require_plain
 from tq.model.divergence import is_divergence
 from tq.model.enums import (
@@ -384,7 +385,7 @@ def leases(field: str) -> Check:
 
     The validator is written for speed, because a worker's heartbeat can list a thousand leases.
     """
-    return _indexed_array(field, limits.SESSION_TASKS_MAX, _lease_items)
+    return _indexed_array(field, SESSION_TASKS_MAX, _lease_items)
 
 
 def _lease_items(item_field: str) -> Check:
@@ -412,7 +413,7 @@ input_rows = array(
 groups.
 """
 
-step_rows = array(row(integer(), byte_string(limits.STEP_LOG_ROW_BYTES_MAX)), limits.STEP_LOG_ROWS_MAX)
+step_rows = array(row(integer(), byte_string(limits.STEP_LOG_ROW_BYTES_MAX)), STEP_LOG_ROWS_MAX)
 """The rows of a step log, each as ``[log time, row]``."""
 
 
@@ -447,7 +448,7 @@ def grants(field: str) -> Check:
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
     deadline. ``check_row`` validates all other grants and produces the errors.
     """
-    return _indexed_array(field, limits.CLAIM_TASKS_MAX, _grant_items)
+    return _indexed_array(field, CLAIM_TASKS_MAX, _grant_items)
 
 
 def _grant_items(item_field: str) -> Check:
@@ -486,7 +487,7 @@ def outcomes(field: str) -> Check:
     Each item is ``[task id, fencing token, outcome, body]``. The outcome is a code such as COMPLETE or FAIL, and
     determines the shape of the body.
     """
-    return _indexed_array(field, limits.BATCH_TASKS_MAX, _outcome_items)
+    return _indexed_array(field, BATCH_TASKS_MAX, _outcome_items)
 
 
 def _outcome_items(item_field: str) -> Check:
@@ -501,11 +502,11 @@ def _outcome_items(item_field: str) -> Check:
     # The task delegates its result to another task (FOLLOW): that task's ID, and the parameter name for its result.
     check_delegation = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
     wait = row(
-        array(row(id16, flag), limits.AWAITED_MAX),  # Each awaited ID, and whether the waiting task submitted it.
+        array(row(id16, flag), AWAITED_MAX),  # Each awaited ID, and whether the waiting task submitted it.
         nullable(integer()),  # The time at which to wake the task.
         flag,  # Whether the run made progress.
-        array(id16, limits.STEP_LOG_ROWS_MAX),  # The tasks that it submitted but is not awaiting now.
-        array(text(limits.NAME_CHARS_MAX, 1), limits.AWAITED_MAX),  # The names of the awaited signals.
+        array(id16, STEP_LOG_ROWS_MAX),  # The tasks that it submitted but is not awaiting now.
+        array(text(limits.NAME_CHARS_MAX, 1), AWAITED_MAX),  # The names of the awaited signals.
         optional=2,
     )
     check_waiting = wait(f"the body in {item_field}")
