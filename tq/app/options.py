@@ -12,8 +12,8 @@ from tq.client.specs import TaskSpec
 from tq.client.task_records import Debounce, DeclarableOptions, SubmissionOptions, Unique
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import parts_of
+from tq.worker.attempts.outcomes import MiddlewareFailed
 from tq.worker.handlers import PermanenceCheck
-from tq.worker.middleware import MiddlewareFailed
 
 UniqueKey = Unique | Debounce | str | Callable[..., Unique | Debounce | str]
 """A deduplication key, or a function that computes one from a call's arguments."""

@@ -12,6 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from functools import update_wrapper
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, SupportsIndex
 
 from tq import limits
@@ -66,9 +67,13 @@ def copy_signature(method: Callable[..., Any], operation: Callable[..., Any]) ->
     The return annotation ``Operation[T]`` becomes ``T``, so that ``help()`` shows what the method really returns.
     """
     update_wrapper(method, operation)
-    signature = inspect.signature(operation)
-    result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
-    method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
+    # `inspect.signature` follows `__wrapped__`. Copying the function is much faster than building its signature now.
+    original = inspect.unwrap(operation)
+    shown = FunctionType(original.__code__, original.__globals__, None, original.__defaults__, original.__closure__)
+    shown.__kwdefaults__ = original.__kwdefaults__
+    result = original.__annotations__["return"].partition("[")[2].removesuffix("]")
+    shown.__annotations__ = original.__annotations__ | {"return": result}
+    method.__wrapped__ = shown  # type: ignore[attr-defined]
 
 
 class Unpicklable:

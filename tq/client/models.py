@@ -693,7 +693,7 @@ class QueueInfo:
     oldest_ready_at: float | None = None
     oldest_ready_age: float = 0.0
     ready_types: tuple[str, ...] = ()
-    settings: QueueSettings = QueueSettings()
+    settings: QueueSettings = attrs.field(factory=QueueSettings)
     more: dict[str, Any] = attrs.field(factory=dict)
     asleep: int = 0
     diverged: int = 0

@@ -3,8 +3,6 @@
 The field names are part of the wire protocol. A node of another version may send more fields or fewer.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypedDict
 
 

@@ -5,8 +5,6 @@ The state machine builds ``WireFacts``. The client converts IDs to strings and t
 on the state, and on the broker's version. The facts also include the task view or the group view (``tq.model.views``).
 """
 
-from __future__ import annotations
-
 from typing import Any, Generic, TypedDict, TypeVar
 
 from tq.model.views import GroupView, QueuePauseView

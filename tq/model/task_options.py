@@ -7,8 +7,6 @@ HTTP argument are derived from those. An option of any other form is handled by 
 Every ``tq --help`` loads this module, so it imports only ``limits``.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -5,10 +5,8 @@ None means unset. A broker of another version may send more fields or fewer. ``t
 the client's records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NotRequired, Required, TypedDict, TypeVar, cast
+from typing import Any, NamedTuple, NotRequired, Required, Self, TypedDict, TypeVar, cast
 
 
 class AttemptError(NamedTuple):
@@ -19,7 +17,7 @@ class AttemptError(NamedTuple):
     traceback: str = ""
 
     @classmethod
-    def decode(cls, row: Sequence[str]) -> AttemptError:
+    def decode(cls, row: Sequence[str]) -> Self:
         """Decode an error from any version. Missing fields are empty, and unknown fields are ignored."""
         return cls(*row[: len(cls._fields)])
 

@@ -20,7 +20,7 @@ from tq.protocol.outcomes import FailureBody
 from tq.util.records import frozen
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
 from tq.worker.attempts.failure import Failure, FailureCallback
-from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
+from tq.worker.attempts.outcomes import MiddlewareFailed, error_type_name, outcome_of_result
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 from tq.worker.lazy_resources import inject
@@ -175,10 +175,6 @@ def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | N
                 get_log().exception("could not report a failed attempt", middleware=type(observer).__name__)
 
     return notify if observers else None
-
-
-class MiddlewareFailed(Exception):
-    """The error of an attempt whose middleware raised in ``before`` or ``after``. ``__cause__`` is the original."""
 
 
 def validate_middleware(layers: Sequence[Any], handlers: Handlers) -> None:

@@ -54,7 +54,8 @@ class Part:
     kind: Literal["part", "restart", "gap"] = "part"
 
 
-GAP: Final = Part(b"", "", kind="gap")
+def _gap() -> Part:
+    return Part(b"", "", kind="gap")
 
 
 @frozen
@@ -215,10 +216,10 @@ def next_page(
         return (yield from _read_retained(operations, listener, final_state, wait, timeout))
     except Unsupported:
         # Brokers before 0.4.0 retain no parts, so use publish/subscribe. A reader that resumes from an offset then
-        # first gets GAP, a marker that some parts may have been missed.
+        # first gets a gap, a marker that some parts may have been missed.
         if listener.started_from_offset and not isinstance(after, StreamPage):
             page = yield from _read_published(operations, listener, final_state, 0, timeout)
-            return attrs.evolve(page, entries=[GAP, *page.entries])
+            return attrs.evolve(page, entries=[_gap(), *page.entries])
         return (yield from _read_published(operations, listener, final_state, wait, timeout))
 
 
@@ -260,7 +261,7 @@ def _read_retained(
         [entry for entry in entries if entry.kind == "part"],
         None if may_have_more else final_state,
         attrs.evolve(listener, offset=reply.last, finish_wait_s=finish_wait_s, has_run_ended=has_run_ended),
-        [GAP, *entries] if reply.has_gap else entries,
+        [_gap(), *entries] if reply.has_gap else entries,
     )
 
 

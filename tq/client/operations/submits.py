@@ -19,7 +19,6 @@ from tq.client.parent_task import with_parent
 from tq.client.specs import TaskFields, TaskSpec, encode
 from tq.client.validation import check_list
 from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
-from tq.model import legacy_text
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.system import Clock, Random
@@ -279,6 +278,8 @@ def find_rejection_cause(items: Sequence[Submitted]) -> int:
     Normally only that item is rejected, and all others have the outcome ``not_done``. Older brokers also reject the
     items that depend on it. Such items are chosen only if there is no other rejection.
     """
+    from tq.model import legacy_text  # It compiles patterns that a successful submission does not need.
+
     failed = [position for position, item in enumerate(items) if item.error is not None]
     rejected = [position for position in failed if items[position].outcome != "not_done"]
     causes = [position for position in rejected if not legacy_text.is_rejected_for_parent(str(items[position].error))]

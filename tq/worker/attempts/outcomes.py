@@ -81,6 +81,12 @@ class ItemOutcomes(NamedTuple):
     outcomes: list[AttemptOutcome]
 
 
+class MiddlewareFailed(Exception):
+    """The error of an attempt whose middleware raised in ``before`` or ``after``. ``__cause__`` is the original."""
+
+    __module__ = "tq.worker.middleware"  # Task errors store this path.
+
+
 class LimitsMissing(Snooze):
     """Returns a task to the broker before its function starts, to add the limits that it was submitted without."""
 
