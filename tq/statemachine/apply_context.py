@@ -211,6 +211,10 @@ class ApplyContext:
     @property
     def is_read_budget_spent(self) -> bool:
         """Whether this entry has read so much that work on many tasks must stop and continue in a later entry."""
-        return self.read_bytes >= limits.ENTRY_READ_BYTES_MAX or (
-            self.read_bytes >= limits.SLICE_BYTES_MAX and self.state_format >= SMALL_SLICES_FORMAT
-        )
+        return self.read_bytes >= self.read_bytes_max
+
+    @property
+    def read_bytes_max(self) -> int:
+        if self.state_format >= SMALL_SLICES_FORMAT:
+            return min(limits.SLICE_BYTES_MAX, limits.ENTRY_READ_BYTES_MAX)
+        return limits.ENTRY_READ_BYTES_MAX

@@ -53,14 +53,15 @@ class BufferedTxn:
 
     def _flush_table(self, table: Table) -> None:
         if deleted := self._deleted[table]:
-            self._inner.delete_many(table, sorted(deleted))
+            self._find_last_key(table)
+            self._inner.delete_many(table, sorted(filter(self._last_keys[table].__ge__, deleted)))
             deleted.clear()
         if written := self._written[table]:
             self._last_keys[table] = _UNKNOWN
             self._inner.put_many(table, written.items())
             written.clear()
 
-    def _on_miss(self, table: Table) -> None:
+    def _find_last_key(self, table: Table) -> None:
         if self._last_keys[table] is _UNKNOWN and self._capacity_bytes:
             rows = self._inner.scan_back(table, b"", None, 1)
             self._last_keys[table] = rows[0][0] if rows else b""
@@ -72,7 +73,7 @@ class BufferedTxn:
         if key > self._last_keys[table] or key in self._deleted[table]:
             return None
         if (value := self._inner.get(table, key)) is None:
-            self._on_miss(table)
+            self._find_last_key(table)
         return value
 
     def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
@@ -88,7 +89,7 @@ class BufferedTxn:
             return values
         stored = self._inner.get_many(table, others)
         if not stored:
-            self._on_miss(table)
+            self._find_last_key(table)
         if not stored or not values:
             return stored or values
         values |= stored
@@ -102,21 +103,23 @@ class BufferedTxn:
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int, *, reverse: bool = False) -> list[Pair]:
         written, deleted = self._written[table], self._deleted[table]
-        if len(written) > MERGED_ROWS_MAX:
+        # A claim deletes the rows that it finds, so flushing those would be wasted work.
+        if len(written) > MERGED_ROWS_MAX and not (table is Table.READY and len(written) <= 4 * limit):
             self._flush_table(table)
         stored: list[Pair] = []
         if start <= self._last_keys[table]:
             scan = self._inner.scan_back if reverse else self._inner.scan
             stored = scan(table, start, stop, limit)
             if not stored:
-                self._on_miss(table)
+                self._find_last_key(table)
             elif deleted and not deleted.isdisjoint(dict(stored)):
                 self._flush_table(table)
                 return scan(table, start, stop, limit)
         if not written or limit <= 0:
             return stored
-        new = [(key, written[key]) for key in written if start <= key and (stop is None or key < stop)]
-        return sorted(dict(stored + new).items(), reverse=reverse)[:limit] if new else stored
+        end = _UNKNOWN if stop is None else stop
+        new = [row for row in written.items() if start <= row[0] < end]
+        return sorted(dict(stored + new).items() if stored else new, reverse=reverse)[:limit] if new else stored
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
         return self.scan(table, start, stop, limit, reverse=True)

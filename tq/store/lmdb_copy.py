@@ -29,7 +29,7 @@ import lmdb
 from tq import portability
 from tq.errors import Unsupported
 from tq.limits import MIB
-from tq.store.lmdb_rows import Database, read_table, split_batches
+from tq.store.lmdb_rows import Batch, Database, read_batches
 from tq.store.store import CopyAborted, CopyFailed
 from tq.store.tables import Table
 from tq.store.txn import Pair
@@ -70,23 +70,26 @@ class LmdbCopy:
         self._is_complete = False  # The thread has written the whole copy to the pipe.
 
     def verify(self) -> Iterator[int]:
-        for _table, rows in self.read_rows():
-            yield sum([len(key) + len(value) for key, value in rows])
+        for batch in self._read_batches():
+            yield batch.size
             self._aborted.wait(VERIFY_PAUSE_S)
 
     def read_rows(self) -> Iterator[tuple[Table, list[Pair]]]:
         """Yield all rows in verified batches, in key order. Raises CopyAborted or DataDamaged."""
-        for table in Table:
-            batches = split_batches(read_table(self._txn, self._databases, table))
-            while rows := self._read_batch(batches):
-                yield table, rows
+        return ((batch.table, batch.to_rows()) for batch in self._read_batches())
 
-    def _read_batch(self, batches: Iterator[list[Pair]]) -> list[Pair]:
+    def _read_batches(self) -> Iterator[Batch]:
+        for table in Table:
+            batches = read_batches(self._txn, self._databases, table)
+            while batch := self._read_batch(batches):
+                yield batch
+
+    def _read_batch(self, batches: Iterator[Batch]) -> Batch | None:
         with self._lock:
             if self._aborted.is_set():
                 raise CopyAborted
             try:
-                return next(batches, [])
+                return next(batches, None)
             except lmdb.Error as error:
                 self._fail(error)
 

@@ -11,9 +11,8 @@ checksum inline, and call ``strip_checksum`` only if it does not match.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
-from operator import itemgetter
 from typing import Any, Final, NoReturn
 
 import lmdb
@@ -29,8 +28,6 @@ from tq.store.txn import Pair
 ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
 LARGE_ROW_BYTES: Final = 4 * limits.KIB
 LARGE_NEIGHBOURS_MAX: Final = 1_024
-_key_of: Final = itemgetter(0)
-_value_of: Final = itemgetter(1)
 
 
 class LmdbTxn:
@@ -62,12 +59,14 @@ class LmdbTxn:
     def add_checksums(self) -> None:
         """Rewrite every row in format 2, as part of this transaction."""
         try:
-            tables = [list(lmdb_rows.read_table(self._inner, self._databases, table)) for table in Table]
+            batches = [
+                batch for table in Table for batch in lmdb_rows.read_batches(self._inner, self._databases, table)
+            ]
         except lmdb.Error as error:
             self._fail_store(error)
+        for batch in batches:
+            self.put_many(batch.table, lmdb_rows.add_checksums(batch.table, batch.to_rows()))
         self.has_checksums = True
-        for table in Table:
-            self.put_many(table, tables[table])
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         try:
@@ -137,7 +136,7 @@ class LmdbTxn:
                     break
             if rows and rows[-1][0] < start:
                 raise build_order_error(table)
-            return _strip_checksums(table, rows) if self.has_checksums else rows
+            return lmdb_rows.strip_checksums(table, rows) if self.has_checksums else rows
         except lmdb.Error as error:
             self._fail(error, table, start)
 
@@ -167,7 +166,7 @@ class LmdbTxn:
                     break
             if rows and stop is not None and rows[-1][0] >= stop:
                 raise build_order_error(table)
-            return _strip_checksums(table, rows) if self.has_checksums else rows
+            return lmdb_rows.strip_checksums(table, rows) if self.has_checksums else rows
         except lmdb.Error as error:
             self._fail(error, table, start)
 
@@ -201,23 +200,38 @@ class LmdbTxn:
 
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
         """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
-        pairs = list(pairs)
+        rows = dict(pairs)
         try:
             if not self.has_checksums:
-                self._cursors[table].putmulti(pairs)
-            elif pairs:
-                rows = lmdb_rows.add_checksums(table, sorted(dict(pairs).items(), key=_key_of))
-                cursor, row_count = self._cursors[table], self.count(table)
-                cursor.putmulti(rows)
-                if added := self.count(table) - row_count:
-                    keys = list(map(_key_of, rows))
-                    self._verify_inserted(table, keys)
-                    # A misdirected replacement adds a second row with the same key, and leaves the old value.
-                    if added < len(rows) and cursor.getmulti(keys) != rows:
-                        raise build_order_error(table)
+                self._cursors[table].putmulti(rows.items())
+            elif rows:
+                cursor, keys = self._cursors[table], sorted(rows)
+                stored = lmdb_rows.append_checksums(table, keys, list(map(rows.__getitem__, keys)))
+                inside = bisect_right(keys, self._verify_neighbour(table)) if cursor.last() else 0
+                if inside:
+                    self._put_inside(table, keys[:inside], stored[:inside])
+                if inside < len(keys):
+                    self._append(table, keys[inside:], stored[inside:])
         except lmdb.Error as error:
             self._fail(error, table, b"")
-        self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
+        self.dirty_bytes += sum(map(len, rows.values())) + len(rows) * ROW_OVERHEAD_BYTES
+
+    def _put_inside(self, table: Table, keys: list[bytes], stored: list[bytes]) -> None:
+        """Insert or replace rows that do not follow the table's last row. ``keys`` must ascend."""
+        cursor, row_count = self._cursors[table], self.count(table)
+        cursor.putmulti(zip(keys, stored, strict=True))
+        if added := self.count(table) - row_count:
+            self._verify_inserted(table, keys)
+            # A misdirected replacement adds a second row with the same key, and leaves the old value.
+            if added < len(keys) and list(map(cursor.get, keys)) != stored:
+                raise build_order_error(table)
+
+    def _append(self, table: Table, keys: list[bytes], stored: list[bytes]) -> None:
+        """Add rows after the table's verified last row. That needs no search, so nothing can misdirect it."""
+        cursor = self._cursors[table]
+        _consumed, added = cursor.putmulti(zip(keys, stored, strict=True), append=True)
+        if added < len(keys) or not cursor.set_key(keys[0]):
+            raise build_order_error(table)
 
     def delete(self, table: Table, key: bytes) -> bool:
         """Delete a row, and return whether it existed."""
@@ -315,11 +329,3 @@ class LmdbTxn:
         position = 0
         while position < len(keys) and (following := self._verify_gap(table, keys[position])) is not None:
             position = bisect_left(keys, following, position)
-
-
-def _strip_checksums(table: Table, rows: list[Pair]) -> list[Pair]:
-    """Apply ``strip_checksum`` to many rows, without a call for each valid one."""
-    return [
-        (key, value[WITHOUT_CHECKSUM] if crc32c(key + value, table) == VALID_CRC else strip_checksum(table, key, value))
-        for key, value in rows
-    ]

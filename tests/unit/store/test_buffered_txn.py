@@ -42,18 +42,18 @@ def choose_call(rng: random.Random, key_count: int) -> tuple[Any, ...]:
     return ("count",) if rng.random() < 0.01 else rng.choice(calls)
 
 
-@pytest.mark.parametrize("key_count", [4, 80])
+@pytest.mark.parametrize(("table", "key_count"), [(TASKS, 4), (TASKS, 80), (Table.READY, 80)])
 @pytest.mark.parametrize("capacity_bytes", [0, 500, limits.MIB])
-def test_results_do_not_depend_on_flushes(capacity_bytes: int, key_count: int) -> None:
+def test_results_do_not_depend_on_flushes(capacity_bytes: int, table: Table, key_count: int) -> None:
     rng, direct, inner = random.Random(1), MemoryStore().txn, MemoryStore().txn
     buffered = BufferedTxn(inner)
     buffered.reset(capacity_bytes)
     for _ in range(4_000):
         name, *arguments = choose_call(rng, key_count)
         # The representation includes the order of a dictionary.
-        assert repr(getattr(buffered, name)(TASKS, *arguments)) == repr(getattr(direct, name)(TASKS, *arguments))
+        assert repr(getattr(buffered, name)(table, *arguments)) == repr(getattr(direct, name)(table, *arguments))
     buffered.flush()
-    assert inner.scan(TASKS, b"", None, 99) == direct.scan(TASKS, b"", None, 99)
+    assert inner.scan(table, b"", None, 99) == direct.scan(table, b"", None, 99)
 
 
 def test_new_rows_cost_one_lookup_and_one_write_in_total() -> None:

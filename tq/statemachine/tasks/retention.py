@@ -190,9 +190,10 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
     counts_results = ctx.state_format >= SMALL_SLICES_FORMAT
     lists_promises = ctx.state_format >= KEYED_PROMISES_FORMAT
     excluded_flags |= _INDIVIDUAL_FLAGS
+    read_bytes_max = ctx.read_bytes_max
     purged_ids, headers, specs, skipped = [], [], [], None
     for id in ids:
-        if ctx.is_read_budget_spent:
+        if ctx.read_bytes >= read_bytes_max:
             break
         header = get(_TASKS, id)
         if header is None:
