@@ -21,7 +21,10 @@ from celery import _state, chain, chord
 from tests.integration.celery_guide.conftest import IS_FULL_RUN, URL_VARIABLE, Backend, GuideApp, load
 from tests.integration.cluster.processes import ROOT, TQ_COMMAND, Process, Sandbox, eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"),  # Celery never closes its Redis clients.
+]
 TIMEOUT_S = 60
 
 
