@@ -33,7 +33,7 @@ classes = {
 }
 print(json.dumps([list(sys.modules), [cls.__name__ for cls in classes]]))
 """
-COMPILED_CLASSES_MAX = 30
+COMPILED_CLASSES_MAX = 18
 UNNEEDED = {
     "anyio", "asyncio", "celery.worker.request", "lmdb", "sqlite3", "structlog", "trio",
     "tq.app.durable.step_call", "tq.broker", "tq.worker.core", "tq.worker.durable.step_log",
@@ -42,16 +42,21 @@ UNNEEDED = {
 
 @pytest.mark.parametrize(
     ("program", "modules_max"),
-    [(SUBMIT, 250), (CELERY, 160)],
+    [
+        (SUBMIT, {"tq": 240, "tq.worker": 30}),
+        (CELERY, {"tq": 154, "tq.app": 0, "tq.worker": 0}),
+    ],
     ids=["app", "celery"],
 )
-def test_submitter_stays_within_its_budget(program: str, modules_max: int) -> None:
+def test_submitter_stays_within_its_budget(program: str, modules_max: dict[str, int]) -> None:
     with socket.socket() as closed_port:
         closed_port.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed_port.getsockname()[1]}"
         modules, classes = json.loads(subprocess.check_output([sys.executable, "-c", program + REPORT, address]))
     assert not UNNEEDED.intersection(modules)
-    assert len([name for name in modules if name.startswith("tq.")]) <= modules_max
+    for package, budget in modules_max.items():
+        loaded = [name for name in modules if name.startswith(f"{package}.")]
+        assert len(loaded) <= budget, f"too many modules of {package} were loaded: {sorted(loaded)}"
     assert "TaskSpec" in classes
     assert len(classes) <= COMPILED_CLASSES_MAX
 
