@@ -64,3 +64,24 @@ def test_submitter_stays_within_its_budget(program: str, modules_max: dict[str, 
 def test_type_hint_loads_the_replay_engine() -> None:
     program = "import tq, typing; print(typing.get_type_hints(tq.Context.ensure_step_log)['return'].__name__)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "StepLog"
+
+
+@pytest.mark.parametrize(
+    ("setup", "is_preloaded"),
+    [
+        ("Celery(broker='tq://127.0.0.1:1').finalize()", True),
+        ("Celery(broker='tq://127.0.0.1:1').finalize(); import gevent", False),
+        ("Celery(broker='memory://').finalize()", False),
+        ("Celery().config_from_object('not_loaded_yet')", False),
+    ],
+)
+def test_transport_is_imported_before_a_fork_only_for_a_tq_app(setup: str, is_preloaded: bool) -> None:
+    program = f"""
+import os, sys
+from celery import Celery
+{setup}
+if not os.fork():
+    print("tq.client" in sys.modules)
+"""
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert (process.stdout.strip(), process.stderr) == (str(is_preloaded), "")

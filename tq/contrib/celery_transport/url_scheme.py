@@ -3,7 +3,7 @@
 kombu has a fixed table of transports. It rejects import paths in URLs, because a URL may be untrusted, and the only
 entry points that it loads are serializers. This module is therefore registered as a serializer that has no functions
 and an unused name. Importing it adds the two schemes to the table. The transport itself is imported at the first
-connection.
+connection, or before a fork.
 
 Two alternatives were rejected. An import in the user's code is easily forgotten in one of many processes, and a
 ``.pth`` file would run in every Python program.
@@ -11,12 +11,18 @@ Two alternatives were rejected. An import in the user's code is easily forgotten
 
 from __future__ import annotations
 
+import os
+import sys
 from typing import Final
 
 from kombu.transport import TRANSPORT_ALIASES
 
-for _scheme in ("tq", "tqs"):
-    TRANSPORT_ALIASES[_scheme] = "tq.contrib.celery_transport.transport:Transport"
+from tq.contrib.celery_transport.preload import SCHEMES, TRANSPORT_MODULE, preload_transport
+
+for _scheme in SCHEMES:
+    TRANSPORT_ALIASES[_scheme] = f"{TRANSPORT_MODULE}:Transport"
+if sys.platform != "win32":
+    os.register_at_fork(before=preload_transport)
 
 NO_SERIALIZER: Final = (None, None, "application/x-tq-none")
 """The encoder, decoder and content type that kombu registers."""

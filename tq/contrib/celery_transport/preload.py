@@ -1,0 +1,33 @@
+"""Imports the transport before a process with a ``tq://`` app forks.
+
+Airflow publishes each batch from new child processes, within a short timeout. Each of them would otherwise repeat the
+import, which takes several times as long as the publish. No Celery hook can import it when an app is created.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Final
+
+SCHEMES: Final = ("tq", "tqs")
+TRANSPORT_MODULE: Final = "tq.contrib.celery_transport.transport"
+
+
+def preload_transport() -> None:
+    # The children of a server with green threads apply their patches after the fork, and tq must be imported later.
+    is_skipped = any(name in sys.modules for name in (TRANSPORT_MODULE, "gevent", "eventlet"))
+    if not is_skipped and _find_broker_url().partition("://")[0] in SCHEMES:
+        importlib.import_module(TRANSPORT_MODULE)
+
+
+def _find_broker_url() -> str:
+    """Return the current Celery app's first broker URL, or an empty string if it has not loaded its settings yet."""
+    if not hasattr(sys.modules.get("celery.app"), "Celery"):
+        return ""
+    app = sys.modules["celery"].current_app
+    try:
+        urls = app.conf.broker_write_url if app.configured else None
+    except RuntimeError:  # C_STRICT_APP forbids the use of the current app.
+        return ""
+    return urls if isinstance(urls, str) else next(iter(urls or ()), "")
