@@ -146,8 +146,8 @@ class NamedLimits:
             return 2 * (self.running(id) + 1) <= value.units
         if value.kind is LimitKind.QUOTA and (now + 1_000) // value.per_ms != now // value.per_ms:
             return False
-        total = burst(value) if value.kind is LimitKind.RATE else value.units
-        return total - self.debt(id, now) - units >= 4 * (self.prefetched(id) + units)
+        total, margin = (burst(value), 4) if value.kind is LimitKind.RATE else (value.units, 99)
+        return total - self.debt(id, now) - units >= margin * (self.prefetched(id) + units)
 
     def mark_prefetched(self, task: Task) -> None:
         if task.limits is not None and TASK_CHARGE in task.limits.charges:

@@ -36,6 +36,7 @@ _BURSTS_PER_PERIOD: Final = 60
 _RATE_HEAD_STARTS: Final = HEAD_STARTS_MAX + 1  # All head starts fit into a rate's burst, so they waste no capacity.
 _SLOT_HEAD_STARTS: Final = 10
 _FREE_PER_PREFETCHED: Final = HEAD_STARTS_MAX  # Prefetched units then leave a rate enough burst for all head starts.
+_FREE_QUOTA_PER_PREFETCHED: Final = 99  # A crash forfeits the prefetched units, which a quota does not earn back.
 _IDLE_RANK: Final = 255
 _RATE, _CONCURRENCY, _QUOTA = LimitKind
 
@@ -164,7 +165,8 @@ class NamedLimit:
             return False
         units, total = self.billable(cost), _burst(value) if value.kind is _RATE else value.units * _MICRO
         free = total - self._debt_after_pause(value, now_ms) - units * _MICRO
-        return free >= _FREE_PER_PREFETCHED * (self.prefetched + units) * _MICRO
+        margin = _FREE_PER_PREFETCHED if value.kind is _RATE else _FREE_QUOTA_PER_PREFETCHED
+        return free >= margin * (self.prefetched + units) * _MICRO
 
     def used(self, now_ms: int) -> int:
         """Return the slots in use, the units of a quota's current period, or the unpaid units of a rate."""

@@ -13,7 +13,7 @@ from tq.protocol.grants import decode_grants
 from tq.statemachine import commands as c
 from tq.statemachine.limits.definitions import limit_id
 
-RATE, QUOTA, SLOTS = ("rate", "10/s burst 21"), ("quota", "20/m"), ("concurrency", "8")
+RATE, QUOTA, SLOTS = ("rate", "10/s burst 21"), ("quota", "400/m"), ("concurrency", "8")
 each_key = pytest.mark.parametrize("key", [None, "acme"])
 
 
@@ -32,7 +32,7 @@ def prefetch(d, session=SESSION):
 
 
 @each_key
-@pytest.mark.parametrize(("value", "total"), [(RATE, 21), (QUOTA, 20), (SLOTS, 8)])
+@pytest.mark.parametrize(("value", "total"), [(RATE, 21), (SLOTS, 8)])
 def test_prefetching_leaves_most_of_a_limit_to_free_slots_and_is_refunded(value, total, key):
     d = backlog(value, key)
     assert (prefetch(d), prefetch(d)) == ([1, 2, 3, 4], [])
@@ -66,6 +66,15 @@ def test_long_prefetched_tasks_do_not_slow_down_a_lowered_rate():
         d.wait(1_000)
 
 
+@each_key
+def test_at_most_one_percent_of_a_quota_is_prefetched_and_it_is_refunded(key):
+    d = backlog(QUOTA, key)
+    assert (prefetch(d), prefetch(d)) == ([1, 2, 3, 4], [])
+    for n in (1, 2, 3, 4):
+        d.end(n, Outcome.UNSTARTED)
+    assert prefetch(d) == [1, 2, 3, 4]
+
+
 def test_quota_allows_no_prefetching_at_the_end_of_its_period():
     d = backlog(QUOTA)
     d.wait(59_000)
@@ -92,5 +101,5 @@ def test_only_a_correction_that_closes_the_limit_recalls_its_tasks(key):
     d = backlog(QUOTA, key)
     prefetch(d)
     for n, recalled in ((1, []), (2, [limit_id("api", key)])):
-        settlement = Settlement(id_of(n), d.fences[n], 0, [["api", 10]])
+        settlement = Settlement(id_of(n), d.fences[n], 0, [["api", 200]])
         assert d.apply(c.LimitsSettle([settlement.to_wire()])).recalled_limits == recalled
