@@ -55,8 +55,9 @@ def test_states_of_ignored_forgotten_and_failed_results(page: GuideApp) -> None:
     for result in stored:
         result.forget()
     assert [page.app.AsyncResult(result.id).state for result in stored] == ["PENDING", "PENDING"]
-    with pytest.raises(TimeoutError):
-        page.app.AsyncResult(stored[1].id).get(timeout=0.7)
+    if page.backend.is_tq:  # Celery's Redis client may still have the result's notification in its buffer.
+        with pytest.raises(TimeoutError):
+            page.app.AsyncResult(stored[1].id).get(timeout=0.7)
 
 
 @pytest.mark.short

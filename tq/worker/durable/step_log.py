@@ -130,8 +130,8 @@ class StepLog:
         for time_ms, row in rows:
             try:
                 step = step_record.decode(row)
-            except ValueError as error:
-                raise worker_too_old() from error
+            except ValueError:
+                raise worker_too_old() from None
             self.history.add(self.writer.next_number, time_ms, step)
             self.writer.next_number += 1
             self.size = add_row(self.size, row)
