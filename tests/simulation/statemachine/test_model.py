@@ -25,10 +25,12 @@ from tq.model import task_spec
 from tq.model.enums import Feature, Outcome, State
 from tq.sim.clock import VirtualClock
 from tq.statemachine import commands as c
-from tq.statemachine import salvage
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import to_array
+from tq.statemachine.salvage.rehearsal import rehearse
+from tq.statemachine.salvage.repair import repair
+from tq.statemachine.salvage.rows import Losses
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
 from tq.system import RealDisk
@@ -707,10 +709,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
             for index, raw in self.pair.entries:
                 machine.apply(index, raw)
             digest = state_digest(store.txn)
-            assert (salvage.repair(store.txn), state_digest(store.txn)) == ({}, digest), (
-                "salvage changed an intact state"
-            )
-            salvage.rehearse(
+            assert (repair(store.txn), state_digest(store.txn)) == (Losses(), digest), "salvage changed an intact state"
+            rehearse(
                 store.txn,
                 lambda command, ms: machine.apply(
                     machine.index + 1, encode_entry(ms, [command], machine.format)

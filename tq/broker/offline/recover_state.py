@@ -20,10 +20,12 @@ from tq.model.task_spec import Spec, parse_each
 from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.raft.snapshots import find_pending_id, read_verified
-from tq.statemachine import salvage
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Cancel, Command, Submit, SubmitGroups
 from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.salvage.rehearsal import rehearse
+from tq.statemachine.salvage.repair import repair
+from tq.statemachine.salvage.rows import Losses
 from tq.store import keys
 from tq.store.lmdb_reader import StoreReader
 from tq.store.lmdb_store import LmdbStore
@@ -79,10 +81,10 @@ class StateRecovery:
                 f"cannot stop before entry {before}: the store already contains the entries up to "
                 f"{store.checkpointed_index}. Use a later entry, another node's data directory, or a backup"
             )
-        incomplete = retry_if_full(store, self._repair) if has_lost_rows else {}
+        losses = retry_if_full(store, self._repair) if has_lost_rows else Losses()
         apply_log(self._log, store, persist=True, before=before)
         if has_lost_rows:
-            self._finish_salvage(incomplete)
+            self._finish_salvage(losses)
         if before is not None:
             self._report += _describe_omitted(self._log, before, store.txn)
         return self._report
@@ -129,14 +131,14 @@ class StateRecovery:
         self._report += problems
         return not all(damage.is_corrected for damage in reader.damage)
 
-    def _repair(self) -> dict[bytes, str]:
-        incomplete = salvage.repair(self._store.txn)
+    def _repair(self) -> Losses:
+        losses = repair(self._store.txn)
         self._store.checkpoint(self._store.checkpointed_index)
-        return incomplete
+        return losses
 
-    def _finish_salvage(self, incomplete: dict[bytes, str]) -> None:
+    def _finish_salvage(self, losses: Losses) -> None:
         """Cancel the incomplete tasks, and check that a broker can work with the result."""
-        store = self._store
+        store, incomplete = self._store, losses.incomplete
 
         def cancel() -> None:
             apply = self._start_applying()
@@ -146,7 +148,7 @@ class StateRecovery:
 
         try:
             retry_if_full(store, cancel)
-            retry_if_full(store, lambda: salvage.rehearse(store.txn, self._start_applying()))
+            retry_if_full(store, lambda: rehearse(store.txn, self._start_applying()))
         except EntryFailed as error:
             raise DataDamaged(
                 f"cannot salvage the store, because other data depends on the lost rows ({error.__cause__!r}). Nothing "
@@ -156,9 +158,11 @@ class StateRecovery:
         self._report += [
             f"task {UUID(bytes=id)} has lost its {part}, and will not run" for id, part in incomplete.items()
         ]
+        self._report += [f"{UUID(bytes=id)} has lost its {part}" for id, part in losses.affected.items()]
+        self._report += [f"lost the definition of {name}" for name in sorted(losses.definitions)]
         self._report.append(
-            "Workflows, limits and schedules that used a lost row may not continue. Check them with `tq explain` and "
-            "`tq cron list` after you start the broker"
+            "Workers declare their limits, hooks and schedules again when they start. Check those that you set "
+            "manually, and use `tq explain` on any task that keeps waiting"
         )
 
     def _start_applying(self) -> Callable[[Command, int], object]:

@@ -134,7 +134,16 @@ def test_salvage_cancels_a_task_that_has_lost_its_dependencies(data: Path) -> No
     assert read_states(data) == {IDS[0]: State.PENDING, IDS[1]: State.CANCELLED}
 
 
-def test_salvage_rejects_a_state_on_which_a_broker_would_fail(data: Path) -> None:
+def test_salvage_keeps_the_tasks_of_a_lost_limit(data: Path) -> None:
+    specs = [encode(Spec(id, "work", PAYLOADS[id], concurrency_key=("tenant", 1))) for id in IDS[:3]]
+    write_node(data, has_whole_log=False, stored=[Submit(specs), *COMMANDS[1::2]])
+    zero_first_page(data, Table.KEYS)
+    restore(data, "--salvage")
+    assert read_states(data) == dict.fromkeys(IDS[:3], State.PENDING)
+
+
+def test_salvage_rejects_a_state_on_which_a_broker_would_fail(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tq.statemachine.salvage.limit_rows.rebuild", lambda _txn: None)
     specs = [encode(Spec(id, "work", b"", concurrency_key=("tenant", 1))) for id in IDS[:3]]
     write_node(data, has_whole_log=False, stored=[Submit(specs), *COMMANDS[1::2]])
     zero_first_page(data, Table.KEYS)

@@ -10,7 +10,8 @@ from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse, Settlement
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine import salvage
+from tq.statemachine.salvage.repair import repair
+from tq.statemachine.salvage.rows import Losses
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -132,7 +133,7 @@ def test_store_can_be_salvaged_without_a_row_that_a_manifest_needs(table, prefix
     start(d, SESSION, declaration(timeout_ms=1))
     key, _value = d.txn.first(table, prefix, keys.prefix_end(prefix))
     d.txn.delete(table, key)
-    assert salvage.repair(d.txn) == {}
+    assert repair(d.txn) == Losses()
     d.restart()
     start(d, OTHER, declaration(timeout_ms=1))
     assert timeout_of(d) == 1

@@ -1,9 +1,11 @@
 """Makes a state usable again after a corrupt store has lost some of its rows. Only ``tq restore`` uses this.
 
-The state machine stops at a reference to a missing row, so leaving rows out is not enough. Indexes and counters are
-derived from the task headers again. A task that has lost its header or spec gets a placeholder, so that the ordinary
-cancellation can finish it and notify its dependents. Other rows, such as those of workflows and limits, cannot be
-derived. ``rehearse`` tests whether the state machine can continue without them.
+The state machine stops at a reference to a missing row, so leaving rows out is not enough. Every row that other rows
+determine is derived again. A task that has lost its header or spec gets a placeholder, so that the ordinary
+cancellation can finish it and notify its dependents.
+
+The repair leaves an intact state unchanged, because the rest of the log is applied afterwards. Queuing the tasks again
+would change which tasks the logged claims receive, and their logged results would be rejected.
 """
 
 from __future__ import annotations
@@ -12,14 +14,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from tq import limits
-from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, State
+from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
 from tq.model.task_spec import Spec, encode, parse
-from tq.statemachine.attempts.session_state import Session, load_sessions
-from tq.statemachine.commands import Advance, Cancel, Command, DependentsStep, SessionClose, Timer
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.durable.pending_copy import read_pending_copy
 from tq.statemachine.queues.interning import NameTable
+from tq.statemachine.salvage import declarations, groups, limit_rows, waits
+from tq.statemachine.salvage.rows import Losses, add_if_missing, delete_prefix, read_tasks
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
@@ -33,58 +36,40 @@ from tq.store.txn import Pair, ReadTxn, Txn
 LOST: Final = "tq.lost"
 """The task type and queue of a placeholder spec. No worker can run it by mistake."""
 _PAGE_ROWS: Final = 16  # Rows can be large.
-_REHEARSED_SLICE: Final = 100
 _TASK_TIMERS: Final = frozenset({
     Timer.DUE, Timer.EXPIRES, Timer.DEADLINE, Timer.TIMEOUT, Timer.GRACE, Timer.RESULT_TTL, Timer.KEPT, Timer.RECOUNT,
     Timer.UNDO, Timer.WAKE,
 })  # fmt: skip
 
 
-def repair(txn: Txn) -> dict[bytes, str]:
-    """Repair the state. Return the incomplete tasks, which the caller must cancel, and what each one has lost."""
+def repair(txn: Txn) -> Losses:
+    """Repair the state, and return what is lost."""
     _restore_names(txn)
     headless = _find_headless(txn)
     _delete_dangling_rows(txn, headless)
     _delete_incomplete_manifests(txn)
     incomplete = dict.fromkeys(sorted(headless), "state")
+    losses = Losses(incomplete)
     _add_placeholder_headers(txn, incomplete)
-    for task in _read_tasks(txn):
+    for task in read_tasks(txn):
         if txn.get(Table.SPECS, task.id) is None:
             txn.put(Table.SPECS, task.id, encode(Spec(task.id, LOST, b"", LOST)))
             incomplete[task.id] = "arguments"
         elif not _has_all_steps(txn, task):
             incomplete[task.id] = "step history"
-        elif _is_waiting_for_dependencies(task) and txn.get(Table.KEYS, keys.parents(task.id)) is None:
-            incomplete[task.id] = "dependencies"
+        elif not _has_all_undos(txn, task):
+            losses.affected[task.id] = "compensation for a step"
+    declarations.rebuild(txn, losses)
+    groups.rebuild(txn, headless, losses)
+    waits.rebuild(txn, losses)
+    _unlink_broken_replacements(txn, losses)
+    limit_rows.rebuild(txn)
     _rebuild_indexes(txn)
-    return incomplete
-
-
-def rehearse(txn: ReadTxn, apply: Callable[[Command, int], object]) -> None:
-    """Cancel every task and fire the timers, which reads the rows that they need. The caller must roll this back.
-
-    ``apply`` applies a command at a log time, and raises if the state machine fails.
-    """
-    now_ms = queries.log_time_ms(txn)
-    for session in load_sessions(txn):
-        apply(SessionClose(session), now_ms)
-    for task in _read_tasks(txn):
-        if task.state not in FINAL_STATES:
-            apply(Cancel([task.id], 0), now_ms)
-    while queries.has_workflow_work(txn):
-        apply(DependentsStep(), now_ms)
-    for kind in Timer:
-        for _ in range(txn.count(Table.TIMERS) + txn.count(Table.ENDED)):
-            if not apply(Advance(int(kind), _REHEARSED_SLICE, 0), now_ms + limits.DURATION_MS_MAX):
-                break
+    return losses
 
 
 def _read(txn: ReadTxn, table: Table) -> Iterator[Pair]:
     return scan_range(txn, table, keys.LOWEST, None, _PAGE_ROWS)
-
-
-def _read_tasks(txn: ReadTxn) -> Iterator[t.Task]:
-    return (t.unpack(id, raw) for id, raw in scan(txn, Table.TASKS))
 
 
 def _delete_where(txn: Txn, table: Table, is_dangling: Callable[[bytes, bytes], bool]) -> None:
@@ -93,24 +78,19 @@ def _delete_where(txn: Txn, table: Table, is_dangling: Callable[[bytes, bytes], 
             txn.delete(table, key)
 
 
-def _add_if_missing(txn: Txn, table: Table, key: bytes, value: bytes = b"") -> None:
-    if txn.get(table, key) is None:
-        txn.put(table, key, value)
-
-
 def _restore_names(txn: Txn) -> None:
     """Restore the names of queues and task types from the specs of the tasks that use them."""
     row_count = txn.count(Table.NAMES)
     queues, types = NameTable(txn, keys.KIND_QUEUE).names, NameTable(txn, keys.KIND_TYPE).names
-    for task in _read_tasks(txn):
+    for task in read_tasks(txn):
         if (task.queue not in queues or task.type not in types) and (raw := txn.get(Table.SPECS, task.id)):
             spec = parse(raw)
             queues.setdefault(task.queue, spec.queue)
             types.setdefault(task.type, spec.type)
     for kind, names in ((keys.KIND_QUEUE, queues), (keys.KIND_TYPE, types)):
         for number, name in names.items():
-            _add_if_missing(txn, Table.NAMES, keys.name_by_number(kind, number), name.encode())
-            _add_if_missing(txn, Table.NAMES, keys.number_by_name(kind, name), keys.pack_number(number, 0))
+            add_if_missing(txn, Table.NAMES, keys.name_by_number(kind, number), name.encode())
+            add_if_missing(txn, Table.NAMES, keys.number_by_name(kind, name), keys.pack_number(number, 0))
     if txn.count(Table.NAMES) > row_count:
         txn.delete(Table.META, keys.SWEEP)  # A sweep in progress would take the restored names for unused ones.
 
@@ -136,6 +116,8 @@ def _delete_dangling_rows(txn: Txn, headless: set[bytes]) -> None:
             return txn.get(Table.TOMBSTONES, keys.tombstone_block(tag) + id if tag else id) is None
         if kind == Timer.OPERATION:
             return txn.get(Table.OPERATIONS, id) is None
+        if kind == Timer.UNDO and not step_log.read_header_of(txn, id).undo_ms:
+            return True
         return kind in _TASK_TIMERS and id in headless
 
     _delete_where(txn, Table.TIMERS, is_dangling_timer)
@@ -149,7 +131,7 @@ def _delete_dangling_rows(txn: Txn, headless: set[bytes]) -> None:
             txn.delete(Table.KEYS, key)
     _delete_where(txn, Table.KEYS, lambda key, _: key.startswith((keys.COUNTED, keys.unique_prefix(b""))))
     for table in (Table.READY, Table.HELD, Table.COUNTS):
-        _delete_where(txn, table, lambda _key, _value: True)
+        delete_prefix(txn, table, b"")
 
 
 def _delete_incomplete_manifests(txn: Txn) -> None:
@@ -172,13 +154,11 @@ def _add_placeholder_headers(txn: Txn, ids: Iterable[bytes]) -> None:
         spec = parse(raw) if raw else Spec(id, LOST, b"", LOST)
         task = t.unpack(id, bytes([t.RECORD_VERSION]).ljust(t.HEADER_BYTES, b"\0"))
         task.state, task.flags, task.priority = State.WAITING, t.HAS_CHILDREN, spec.priority
+        if txn.get(Table.KEYS, keys.parents(id)) is not None:
+            task.flags |= t.HAS_PARENTS
         task.queue, task.type = queues.intern(txn, spec.queue), types.intern(txn, spec.type)
         task.spec_bytes, task.attempts_max, task.created_ms = len(raw), 1, queries.log_time_ms(txn)
         txn.put(Table.TASKS, id, task.pack())
-
-
-def _is_waiting_for_dependencies(task: t.Task) -> bool:
-    return task.state is State.WAITING and bool(task.flags & t.HAS_PARENTS) and task.state_value > 0
 
 
 def _has_all_steps(txn: ReadTxn, task: t.Task) -> bool:
@@ -191,14 +171,33 @@ def _has_all_steps(txn: ReadTxn, task: t.Task) -> bool:
     return all(txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) is not None for number in numbers)
 
 
+def _has_all_undos(txn: ReadTxn, task: t.Task) -> bool:
+    header = step_log.read_header(txn, task)
+    if not header.undo_count or header.is_undone or read_pending_copy(txn, task.id) is not None:
+        return True
+    return len(step_log.records_with_undo(txn, task.id)) >= header.undo_count
+
+
+def _unlink_broken_replacements(txn: Txn, losses: Losses) -> None:
+    """Turn a debounced task whose replacement is unknown into an ordinary cancelled task."""
+    for task in read_tasks(txn):
+        if task.reason == Reason.REPLACED:
+            chain = txn.get(Table.KEYS, keys.replaced(task.id))
+            if chain is None or txn.get(Table.KEYS, keys.successor(chain)) is None:
+                task.reason = Reason.NONE
+                txn.put(Table.TASKS, task.id, task.pack())
+                txn.delete(Table.KEYS, keys.replaced(task.id))
+                losses.affected[task.id] = "link to the task that replaced it"
+
+
 def _rebuild_indexes(txn: Txn) -> None:
     counts: Counter[bytes] = Counter()
-    for task in _read_tasks(txn):
+    for task in read_tasks(txn):
         counts[keys.count_state(task.queue, task.state, counter_band(task, task.state))] += 1
         counts[keys.count_paused(task.queue)] += pause_record.read(txn, task.id) is not None
-        for kind, time_ms in _list_timers(task).items():
+        for kind, time_ms in _list_timers(txn, task).items():
             if time_ms:
-                _add_if_missing(txn, Table.TIMERS, keys.timer(kind, time_ms, task.id))
+                add_if_missing(txn, Table.TIMERS, keys.timer(kind, time_ms, task.id))
         if holds_unique_key(task.flags, task.state):
             txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
         if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value):
@@ -211,7 +210,7 @@ def _rebuild_indexes(txn: Txn) -> None:
             if txn.get(Table.SESSIONS, task.session) is None:
                 Session(task.session, task.worker, [], []).save(txn)
         elif task.state in FINAL_STATES:
-            _add_if_missing(txn, Table.ENDED, task.ended_key)
+            add_if_missing(txn, Table.ENDED, task.ended_key)
             counts[keys.COUNT_FINISHED] += task.state is not State.DEAD and not task.flags & t.OWN_RETENTION
     for key, size in scan(txn, Table.ENDED):
         if len(size) == keys.U32.size:
@@ -221,10 +220,13 @@ def _rebuild_indexes(txn: Txn) -> None:
     txn.put_many(Table.COUNTS, [(key, keys.pack_u64(count)) for key, count in counts.items() if count])
 
 
-def _list_timers(task: t.Task) -> dict[Timer, int]:
-    """Return the times of the timers that a task's header determines. A time of 0 means no timer."""
+def _list_timers(txn: ReadTxn, task: t.Task) -> dict[Timer, int]:
+    """Return the times of the timers that a task's headers determine. A time of 0 means no timer."""
     timers = {Timer.EXPIRES: task.expires_ms, Timer.DEADLINE: task.deadline_ms}
-    if task.state is State.SCHEDULED:
+    timers[Timer.UNDO] = step_log.read_header(txn, task).undo_ms
+    if task.state is State.PENDING and task.named is not None:
+        timers[Timer.WAKE] = task.named.wake_ms
+    elif task.state is State.SCHEDULED:
         timers[Timer.DUE] = task.due_ms
     elif task.state is State.WAITING and task.reason in SUSPENDED_REASONS:
         timers[Timer.WAKE] = task.due_ms

@@ -1,0 +1,1 @@
+"""Offline repair of a state that has lost rows. A running broker never uses this package."""

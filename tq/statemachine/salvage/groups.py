@@ -1,0 +1,84 @@
+"""Derives group records and memberships from each other. A group and its members both record the membership."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import chain
+
+from tq import limits
+from tq.statemachine.commands import Timer
+from tq.statemachine.salvage.rows import (
+    Losses,
+    add_if_missing,
+    read_suffixes,
+    read_task,
+    read_tasks,
+    replace_timers,
+)
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.statemachine.views import queries
+from tq.statemachine.workflows import group
+from tq.statemachine.workflows.group_record import COLUMNS, STEP_ENDED, STEP_UNFINISHED, UNFINISHED_STATES, Group
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn, Txn
+
+
+def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
+    """Repair all groups. The ``headless`` tasks have placeholder headers, which lack their memberships."""
+    groups = {id: Group.unpack(id, raw) for id, raw in read_suffixes(txn, keys.group(b""))}
+    counts: defaultdict[bytes, Counter[int]] = defaultdict(Counter)
+    items: Iterator[t.Task | Group] = chain(read_tasks(txn), groups.values())
+    for item in items:
+        if (member := item.member) is not None:
+            counts[member.group][member.counted_as] += 1
+            value = item.id + bytes([group.STEP * member.is_step])
+            add_if_missing(txn, Table.KEYS, keys.members(member.group) + member.position, value)
+    timed = [
+        key[keys.TIMER_ID]
+        for kind in (Timer.GROUP_OPEN, Timer.GROUP_KEPT)
+        for key, _ in scan(txn, Table.TIMERS, bytes([kind]))
+    ]
+    lost = {id: _make_placeholder(txn, id, counts[id]) for id in [*counts, *timed] if id not in groups}
+    losses.affected |= dict.fromkeys(lost, "group record")
+    groups |= lost
+    for record in groups.values():
+        row_count = 0
+        for position, raw in read_suffixes(txn, keys.members(record.id)):
+            row_count += 1
+            id, flags = raw[: limits.ID_BYTES], raw[limits.ID_BYTES]
+            placeholder = read_task(txn, id) if id in headless else lost.get(id)
+            if placeholder is not None and not flags & group.ALIAS:
+                _rejoin(txn, placeholder, record, counts[record.id], position, is_step=bool(flags & group.STEP))
+        if row_count < record.member_rows + record.placeholder_rows:
+            record.is_abandoned = True  # The group must not complete with a result that lacks a position.
+            losses.affected[record.id] = "list of members"
+        record.member_rows = counts[record.id].total()
+        record.placeholder_rows = row_count - record.member_rows
+    txn.put_many(Table.KEYS, [(keys.group(id), record.pack()) for id, record in groups.items()])
+    replace_timers(txn, Timer.GROUP_OPEN, {id: record.timer_ms for id, record in groups.items() if record.open_ms})
+    replace_timers(txn, Timer.GROUP_KEPT, {id: record.timer_ms for id, record in groups.items() if not record.open_ms})
+
+
+def _make_placeholder(txn: ReadTxn, id: bytes, counts: Counter[int]) -> Group:
+    """Return an open group, since the lost one may have lacked members. It is abandoned once its members finish."""
+    now_ms = queries.log_time_ms(txn)
+    columns = [counts[column] for column in range(COLUMNS)]
+    return Group(id, "", now_ms, open_ms=limits.MINUTE_MS, timer_ms=now_ms, has_children=True, counts=columns)
+
+
+def _rejoin(
+    txn: Txn, item: t.Task | Group, record: Group, counts: Counter[int], position: bytes, *, is_step: bool
+) -> None:
+    """Give a placeholder one of the group's counts that no other member accounts for."""
+    # Purged members stay in the counts of the final states, so the unfinished ones come first.
+    columns = [STEP_UNFINISHED, STEP_ENDED] if is_step else [*map(int, UNFINISHED_STATES), *range(STEP_UNFINISHED)]
+    column = next((column for column in columns if record.counts[column] > counts[column]), columns[0])
+    counts[column] += 1
+    record.counts[column] = max(record.counts[column], counts[column])
+    item.member = t.Membership(record.id, position, is_step, column)
+    if isinstance(item, t.Task):
+        item.flags |= t.IN_GROUP
+        txn.put(Table.TASKS, item.id, item.pack())
