@@ -497,9 +497,12 @@ def ranked_key(id: bytes, rank: int) -> bytes:
     return ranked_keys(id) + bytes((rank,)) + id
 
 
+DEBOUNCED: Final = b"ld"
+
+
 def debounced(queue: str, type_: str, key: str) -> bytes:
     """Return the key that tracks the debounced tasks with this queue, task type and debounce key."""
-    return b"ld" + hash_key(f"{queue}\0{type_}\0{key}")
+    return DEBOUNCED + hash_key(f"{queue}\0{type_}\0{key}")
 
 
 def replaced(id: bytes) -> bytes:

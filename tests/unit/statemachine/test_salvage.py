@@ -94,6 +94,8 @@ def salvage_and_run(d):
         for id, fence in granted.items():
             d.complete(id, fence)
     states = {task.id: task.state for task in read_tasks(d.txn)}
+    d.submit(16, debounce=("key", 1_000, 0))
+    assert d.state(16) == "scheduled"
     assert set(states.values()) == {State.COMPLETED, State.CANCELLED}
     assert not [key for key, _ in scan(d.txn, Table.KEYS) if key.startswith(keys.KEY_LIMIT_PREFIXES)]
     assert crons.list_due(d.txn, d.now_ms, 10) or losses.definitions

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from tq import limits
 from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine.attempts.session_state import Session
@@ -128,6 +129,10 @@ def _delete_dangling_rows(txn: Txn, headless: set[bytes]) -> None:
     txn.delete_many(Table.KEYS, map(keys.pause, sorted(headless)))
     for key, id in scan(txn, Table.KEYS, keys.idempotency_by_hash(b"")):
         if id not in headless and txn.get(Table.TASKS, id) is None and tombstones.find(txn, id) is None:
+            txn.delete(Table.KEYS, key)
+    for key, value in scan(txn, Table.KEYS, keys.DEBOUNCED):
+        # The cancellation of a placeholder does not release its debounce key.
+        if any(txn.get(table, value[: limits.ID_BYTES]) is None for table in (Table.TASKS, Table.SPECS)):
             txn.delete(Table.KEYS, key)
     _delete_where(txn, Table.KEYS, lambda key, _: key.startswith((keys.COUNTED, keys.unique_prefix(b""))))
     for table in (Table.READY, Table.HELD, Table.COUNTS):
