@@ -8,7 +8,6 @@ for the built-in ``list``, which the ``list`` method shadows inside the class.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any, Unpack
 
 import attrs
@@ -56,7 +55,6 @@ from tq.errors import (
 from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_PAYLOAD, PART_RESULT
 from tq.model.task_spec import JSON
 from tq.protocol import messages as m
-from tq.util.suggest import describe_similar_work
 
 PARTS_ALL = PART_PAYLOAD | PART_RESULT | PART_HISTORY
 PARTS_OUTCOME = PART_RESULT | PART_HISTORY
@@ -260,13 +258,8 @@ class Operations(
             explanation = yield from self.explain(task.id, timeout=EXPLAIN_TIMEOUT_MS / 1000)
         except TqError:  # The wait continues, and reports any error that also affects it.
             return
-        subject = causes.find_subject(explanation).facts
-        if subject.get("has_worker") is False:
-            clauses = [causes.describe_with_root_cause(explanation)]
-            with suppress(TqError):  # An API key may lack the permission to list workers.
-                workers = yield from self.workers(timeout=EXPLAIN_TIMEOUT_MS / 1000)
-                clauses.append(describe_similar_work(workers, subject["type"]))
-            notices.on_no_worker(task.type, "; ".join(filter(None, clauses)))
+        if causes.find_subject(explanation).facts.get("has_worker") is False:
+            notices.on_no_worker(task.type, causes.describe_with_root_cause(explanation))
 
     def cancel(
         self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None

@@ -18,6 +18,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 LISTED_WORKERS_MAX: Final = 10
+_SEARCHED_ROWS_MAX: Final = 100
 
 
 @attrs.frozen
@@ -53,6 +54,17 @@ class Workers:
     def _is_draining(self, session: bytes) -> bool:
         is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None
         return is_requested or self._reports_draining(session)
+
+
+def find_same_function(txn: ReadTxn, queue: str, type_: str) -> str | None:
+    """Return a task type of the queue's workers that differs from ``type_`` only in its module, or None."""
+    module, _, function = type_.rpartition(".")
+    for key, raw in txn.scan(Table.SESSIONS, keys.LOWEST, None, _SEARCHED_ROWS_MAX) if module else ():
+        if not key[keys.SESSION_MARK] and queue in (session := Session(key, *cbor.loads(raw))).queues:
+            for name in session.types:
+                if name != type_ and name.endswith(f".{function}"):
+                    return name
+    return None
 
 
 def find_batch_rules(txn: ReadTxn, queue: str, type_: str, features: list[Feature]) -> set[BatchRule | None]:

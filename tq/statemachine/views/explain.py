@@ -17,7 +17,7 @@ from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES
 from tq.statemachine.attempts import history
 from tq.statemachine.blockers.find import AHEAD_MAX, find_limit_wait
-from tq.statemachine.blockers.workers import Workers
+from tq.statemachine.blockers.workers import Workers, find_same_function
 from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
 from tq.statemachine.hooks import trigger
@@ -83,6 +83,9 @@ def explain(
         sentence = _explain_scheduled(txn, task, now_ms, facts)
     elif state is State.PENDING:
         sentence = explain_pending(txn, task, now_ms, workers, facts, scope)
+        may_be_misnamed = facts.get("has_worker") is False and scope.is_unrestricted
+        if may_be_misnamed and (name := find_same_function(txn, facts["queue"], facts["type"])):
+            sentence += f"; a worker runs {name!r}, which may be the same task under another module name"
     elif state is State.RUNNING:
         sentence = _explain_running(task, now_ms)
         if (wait := find_limit_wait(txn, task, now_ms)) is not None:

@@ -222,6 +222,9 @@ def test_restarted_node_queries_its_peers():
     brokers.submit(2)
     answers: list[m.Message] = []
     brokers.run_until(lambda: brokers.leader() is not None, "a leader")
+    brokers.run_until(
+        lambda: len({brokers[name].broker.applied_index for name in ("n1", "n2", "n3")}) == 1, "the followers"
+    )
     brokers.peer(lost).ask(lambda rid: m.History(rid), answers.append)
     brokers.run_until(lambda: answers, "an answer")
     history = answers[0].history

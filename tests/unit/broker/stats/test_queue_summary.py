@@ -9,6 +9,7 @@ import pytest
 from tests.unit.broker.cost import count_bytecodes
 from tests.unit.broker.rig import BrokerRig, complete, fail, id_of, task, task_id
 from tq.broker.stats import queue_summary
+from tq.model.views import BlockedView
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
 from tq.statemachine.views import queries
@@ -69,7 +70,9 @@ def test_summary_always_matches_a_full_scan(rig: BrokerRig) -> None:
         rows = client.call(m.Queues).queues
         for row in rows:
             assert row.get("blocked", 0) == (sum(row["pending"].values()) if row["settings"]["paused"] else 0), step
-        assert [{name: row[name] for name in row if "blocked" not in name} for row in rows] == scanned(rig), step
+        assert [
+            {name: row[name] for name in row if name not in BlockedView.__annotations__} for row in rows
+        ] == scanned(rig), step
 
 
 def test_blocked_tasks_age_and_become_ready_although_no_counter_changes(rig: BrokerRig) -> None:
