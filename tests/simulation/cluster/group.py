@@ -654,8 +654,7 @@ class SimGroup(EventLoop):
         assert leader is not None
         voters = [self.members[name] for name in self.node(leader).membership.voters]
         self.run_until(lambda: all(len(voter.applied) >= index for voter in voters), within_ms, "all have applied all")
-        logs = {tuple(member.applied[:index]) for member in voters}
-        if len(logs) != 1:
+        if any(member.applied[:index] != voters[0].applied[:index] for member in voters):
             raise InvariantViolation("the members have applied different entries")
         leader = self.leader()
         self.requests.check(
