@@ -24,7 +24,7 @@ from tq.store.lmdb_store import LmdbStore
 from tq.system import RealDisk
 
 STORE_DIRECTORY = "store"
-MAP_BYTES = 1 << 28
+MAP_BYTES = 1 << 43  # LMDB stores this size. A smaller one would grow with the free disk space, which varies.
 
 
 class RealHost(SimHost):
@@ -37,7 +37,7 @@ class RealHost(SimHost):
 
     def _open(self) -> None:
         self.disk = RealDisk(self._root)
-        self.store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, map_bytes=MAP_BYTES)
+        self.store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, map_bytes=MAP_BYTES, maps_free_space=True)
 
     def on_start(self, node: Node) -> None:
         self._node = node
