@@ -18,6 +18,15 @@ PATHS = (
     "tests/system/deploy/test_bootstrap.py",
     "tests/system/deploy/test_kubernetes_restore.py",
     "tests/system/hosts/",
+    "tests/system/deploy/test_prometheus.py::test_dashboard_query_returns_samples",
+    # Tests of the checkers themselves, and fuzzing whose inputs change with tq's source.
+    "tests/integration/cluster/web/test_http_schema.py",
+    "tests/simulation/cluster/test_broker_random.py::test_mutation_is_detected",
+    "tests/system/powerloss/test_powerloss.py::test_checks_fail_when_syncs_are_removed",
+    # Long tests whose subject another test in CI covers.
+    "tests/integration/cluster/telemetry/test_sentry.py",
+    "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
+    "tests/system/powerloss/test_small_disk.py",
     # An upgrade from an older release that has no parameter for it.
     "tests/integration/upgrade/test_outbox.py",
 )
