@@ -28,6 +28,7 @@ NOT_CALLED_BY_PROGRAMS = {
     "tq.contrib.pydantic_ai.call_tool()", "tq.contrib.pydantic_ai.request()", "tq.contrib.pydantic_ai.request_stream()",
 }  # fmt: skip
 HARMLESS_CHANGES = {
+    "[storage]": {"checkpoint_ms defaults to 100"},  # The interval affects only speed.
     "tq submit": {"--queue defaults to 'default'"},  # The command applies this default itself, as does the next one.
     "tq config init": {"--name defaults to 'tq'"},
     "tq.contrib.pydantic_ai": {"call_tool", "request", "request_stream"},

@@ -88,7 +88,15 @@ def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old) -
         assert read_tasks(client) == before
         # These fields depend on the time, or old brokers do not report them.
         ignored = dict.fromkeys(
-            ("oldest_ready_age", "ready_types", "blocked", "oldest_blocked_id", "oldest_blocked_age")
+            (
+                "oldest_ready_age",
+                "ready_types",
+                "blocked",
+                "oldest_blocked_id",
+                "oldest_blocked_age",
+                "oldest_stalled_id",
+                "oldest_stalled_age",
+            )
         )
         assert [attrs.evolve(queue, **ignored) for queue in client.queues()] == [
             attrs.evolve(queue, **ignored) for queue in queues
