@@ -10,7 +10,7 @@ from tq import limits
 
 # `python -m tests.tools.sizing` measures these two sizes.
 TOMBSTONE_BYTES: Final = 42
-IDEMPOTENCY_KEY_BYTES: Final = 91
+IDEMPOTENCY_KEY_BYTES: Final = 98
 """What an idempotency key adds to a tombstone."""
 OLD_TOMBSTONE_BYTES: Final = 110
 """The size of a tombstone before 0.5.0."""
