@@ -797,7 +797,7 @@ class Model:
         )
 
     def is_prefetchable(self, task: Task, session: Session) -> bool:
-        if Feature.RECALL in session.types:
+        if Feature.RECALL in session.types and self.cluster_settings.crashes_max > 1:
             is_limited = keys_of(task.spec) or not self.named_limits.may_prefetch(task)
         else:
             is_limited = task.spec.order_key is not None or keys_of(task.spec) or task.limits is not None

@@ -27,6 +27,8 @@ from tq.statemachine.tasks.task import NamedLimits
 
 def is_supported(ctx: ApplyContext, session: Session) -> bool:
     """Return whether a session may prefetch tasks that have named limits or an order key."""
+    if ctx.settings.crashes_max == 1:  # One worker crash would make the tasks dead before they have started.
+        return False
     return ctx.state_format >= LIMITED_PREFETCH_FORMAT and Feature.RECALL in session.features
 
 

@@ -103,3 +103,14 @@ def test_only_a_correction_that_closes_the_limit_recalls_its_tasks(key):
     for n, recalled in ((1, []), (2, [limit_id("api", key)])):
         settlement = Settlement(id_of(n), d.fences[n], 0, [["api", 200]])
         assert d.apply(c.LimitsSettle([settlement.to_wire()])).recalled_limits == recalled
+
+
+@pytest.mark.parametrize("options", [{"limits": (use(),)}, {"order_key": "acme"}])
+@pytest.mark.parametrize("crashes_max", [1, 2])
+def test_task_without_a_slot_survives_a_worker_crash(options, crashes_max):
+    d = LimitDriver(api=SLOTS)
+    d.execute(c.SettingsSet(30_000, crashes_max, 60_000, 100, 60_000, 60_000))
+    d.submit(1, **options)
+    prefetched = prefetch(d)
+    d.execute(c.SessionsEnd([SESSION]))
+    assert (d.state(1), prefetched) == ("pending", [1] if crashes_max > 1 else [])
