@@ -74,6 +74,7 @@ USES: dict[str, Callable[[Any], object]] = {
     "attrs subclass": lambda cls: repr(attrs.make_class("Special", [], bases=(cls,))(1)),
     "weak reference": lambda cls: type(weakref.ref(cls(1))),
     "listed attributes": lambda cls: "items" in dir(cls),
+    "readable attributes": lambda cls: [name for name in dir(cls) if not hasattr(cls, name)],
 }
 
 
