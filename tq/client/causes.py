@@ -7,7 +7,7 @@ from typing import Final, cast
 
 from tq.client.effects import Operation
 from tq.client.models import Explanation
-from tq.errors import NotFound
+from tq.errors import Backpressure, BrokerUnavailable, NotFound
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
 
@@ -62,6 +62,8 @@ def _find_cause(explain: Explain, facts: ExplainFacts, seen: set[str]) -> Operat
             other = yield from explain(id)
         except NotFound:  # It was purged in the meantime.
             continue
+        except (Backpressure, BrokerUnavailable):  # The explanations that have arrived are still valid.
+            return None
         if not is_cancelled or _stopped_first(facts_of(other), facts):
             return other
     return None

@@ -234,7 +234,7 @@ class Explanation:
         why: A short, human-readable explanation.
         facts: The supporting data: the task's fields, its attempt history and details specific to its state.
         causes: The other tasks and groups that account for the state, from the nearest to the root cause. For a
-            completed task, they start with a hook that has not completed.
+            completed task, they start with a hook that has not completed. The list ends early if the call times out.
     """
 
     why: str
