@@ -437,6 +437,12 @@ def call_in_forked_child(function: Callable[[], object]) -> None:
         os.register_at_fork(after_in_child=function)
 
 
+def call_before_fork(function: Callable[[], None]) -> None:
+    """Call ``function`` in the parent before every fork. Windows has no forks."""
+    if sys.platform != "win32":
+        os.register_at_fork(before=function)
+
+
 def kill_when_parent_dies() -> None:
     """Ask the kernel to kill this process when its parent dies. Only Linux can."""
     if sys.platform == "linux":

@@ -11,18 +11,16 @@ Two alternatives were rejected. An import in the user's code is easily forgotten
 
 from __future__ import annotations
 
-import os
-import sys
 from typing import Final
 
 from kombu.transport import TRANSPORT_ALIASES
 
+from tq import portability
 from tq.contrib.celery_transport.preload import SCHEMES, TRANSPORT_MODULE, preload_transport
 
 for _scheme in SCHEMES:
     TRANSPORT_ALIASES[_scheme] = f"{TRANSPORT_MODULE}:Transport"
-if sys.platform != "win32":
-    os.register_at_fork(before=preload_transport)
+portability.call_before_fork(preload_transport)
 
 NO_SERIALIZER: Final = (None, None, "application/x-tq-none")
 """The encoder, decoder and content type that kombu registers."""
