@@ -9,8 +9,8 @@ Use attrs' own decorators for a class that needs other options, ``cached_propert
 
 from __future__ import annotations
 
+import copy
 import inspect
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -36,7 +36,7 @@ class _Placeholder:
 
 _GENERATED: Final = (
     "__attrs_attrs__", "__delattr__", "__eq__", "__getstate__", "__hash__", "__init__", "__match_args__", "__ne__",
-    "__repr__", "__setattr__", "__setstate__", *(["__replace__"] if sys.version_info >= (3, 13) else []),
+    "__repr__", "__setattr__", "__setstate__", *(["__replace__"] if hasattr(copy, "replace") else []),
 )  # fmt: skip
 _PLACEHOLDERS: Final = {name: _Placeholder(name) for name in _GENERATED}
 
