@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import signal
-from collections.abc import Generator
+import socket
+from collections.abc import Generator, Iterator
 
 import hypothesis
 import pytest
@@ -65,3 +66,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         item.add_marker("release")
     items.sort(key=lambda item: (not item.nodeid.startswith(FIRST_MODULES), item.nodeid.startswith(LAST_MODULES)))
     yield
+
+
+@pytest.fixture
+def dead_port() -> Iterator[int]:
+    """A loopback port that refuses connections. It stays bound, because the next server could get a closed port."""
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
+@pytest.fixture
+def dead_address(dead_port: int) -> str:
+    return f"127.0.0.1:{dead_port}"

@@ -7,7 +7,6 @@ If your change exceeds a budget, keep the new module out of the submitter's impo
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 
@@ -48,11 +47,8 @@ UNNEEDED = {
     ],
     ids=["app", "celery"],
 )
-def test_submitter_stays_within_its_budget(program: str, modules_max: dict[str, int]) -> None:
-    with socket.socket() as closed_port:
-        closed_port.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{closed_port.getsockname()[1]}"
-        modules, classes = json.loads(subprocess.check_output([sys.executable, "-c", program + REPORT, address]))
+def test_submitter_stays_within_its_budget(program: str, modules_max: dict[str, int], dead_address: str) -> None:
+    modules, classes = json.loads(subprocess.check_output([sys.executable, "-c", program + REPORT, dead_address]))
     assert not UNNEEDED.intersection(modules)
     for package, budget in modules_max.items():
         loaded = [name for name in modules if name.startswith(f"{package}.")]

@@ -101,13 +101,11 @@ def test_help_imports_no_client_or_broker_code() -> None:
 
 
 @pytest.mark.slow
-def test_unreachable_broker_exits_with_3_and_gives_advice() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    result = program("list", TQ_BROKERS=address)
+def test_unreachable_broker_exits_with_3_and_gives_advice(dead_address: str) -> None:
+    result = program("list", TQ_BROKERS=dead_address)
     assert result.returncode == 3
     assert result.stdout == ""
-    assert f"cannot reach {address}" in result.stderr
+    assert f"cannot reach {dead_address}" in result.stderr
     assert "tq broker --config" in result.stderr
     assert "tq dev" in result.stderr
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -175,16 +174,13 @@ def test_request_is_resent_after_a_lost_connection(run: Run) -> None:
         assert broker.connections == 3
 
 
-def test_next_address_is_tried(run: Run) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        dead = f"127.0.0.1:{free.getsockname()[1]}"
-
+def test_next_address_is_tried(run: Run, dead_address: str) -> None:
     async def main() -> None:
-        async with AsyncClient([dead, broker.address]) as client:
+        async with AsyncClient([dead_address, broker.address]) as client:
             assert (await client.submit("echo")).outcome == "created"
         async with AsyncClient(["no-such-host.invalid", broker.address]) as client:
             assert (await client.submit("echo")).outcome == "created"
-        async with AsyncClient(dead, unreachable_timeout=0) as client:
+        async with AsyncClient(dead_address, unreachable_timeout=0) as client:
             with pytest.raises(BrokerUnavailable, match="refused"):
                 await client.submit("echo")
 

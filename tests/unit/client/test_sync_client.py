@@ -164,10 +164,8 @@ def test_timeout_applies_to_a_silent_broker() -> None:
         assert caught.value.detail["sent"]
 
 
-def test_timeout_applies_without_any_broker() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with Client(f"127.0.0.1:{port}", timeout=0.2) as client, pytest.raises(BrokerUnavailable, match="cannot reach"):
+def test_timeout_applies_without_any_broker(dead_address: str) -> None:
+    with Client(dead_address, timeout=0.2) as client, pytest.raises(BrokerUnavailable, match="cannot reach"):
         client.submit("echo")
 
 
@@ -228,10 +226,8 @@ def test_close_reports_whether_a_request_was_sent() -> None:
     assert [raised[0].detail["sent"], late.value.detail["sent"]] == [True, False]
 
 
-def test_next_address_is_tried() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        dead = f"127.0.0.1:{free.getsockname()[1]}"
-    with FakeBroker(reply_created) as broker, Client([dead, broker.address]) as client:
+def test_next_address_is_tried(dead_address: str) -> None:
+    with FakeBroker(reply_created) as broker, Client([dead_address, broker.address]) as client:
         assert client.submit("echo").outcome == "created"
 
 

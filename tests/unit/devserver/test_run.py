@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tq.bench.processes import find_free_ports
 from tq.devserver import brokers, run
 from tq.devserver.brokers import NodeAddresses, PortReservations, choose_addresses
 from tq.devserver.run import DevOptions
@@ -17,10 +18,9 @@ THREE = [NodeAddresses(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}
 
 
 def test_ports_prefer_the_requested_port_unless_it_is_taken() -> None:
-    with socket.create_server((brokers.HOST, 0)) as taken:
-        port = taken.getsockname()[1]
-        with PortReservations() as ports:
-            assert ports.choose(port) != port
+    (port,) = find_free_ports(1)
+    with socket.create_server((brokers.HOST, port)), PortReservations() as ports:
+        assert ports.choose(port) != port
     with PortReservations() as ports:
         assert ports.choose(port) == port
 
@@ -36,7 +36,7 @@ def test_concurrent_instances_choose_different_ports() -> None:
 def test_released_port_is_immediately_reusable() -> None:
     """A broker can listen on a reserved port, and the port can be reserved again after it has had clients."""
     with PortReservations() as ports:
-        port = ports.choose()
+        port = ports.choose(find_free_ports(1)[0])
         with socket.create_server((brokers.HOST, port)) as listener, socket.create_connection((brokers.HOST, port)):
             listener.accept()[0].close()
     with PortReservations() as ports:

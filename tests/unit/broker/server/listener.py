@@ -13,6 +13,7 @@ import trio.testing
 
 from tests.unit.broker.rig import CONFIG, BrokerRig
 from tq import config
+from tq.bench.processes import find_free_ports
 from tq.broker.server import listen
 from tq.broker.server.addresses import open_listeners
 from tq.broker.server.connection_limits import ConnectionLimits
@@ -24,9 +25,7 @@ from tq.raft import driver
 
 
 def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
+    return find_free_ports(1)[0]
 
 
 def open_listener(port: int) -> socket.socket:

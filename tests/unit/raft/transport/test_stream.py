@@ -96,11 +96,9 @@ async def test_close_wakes_waiters() -> None:
         await near.aclose()
 
 
-async def test_connection_refused_is_reported() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = listener.getsockname()
+async def test_connection_refused_is_reported(dead_port: int) -> None:
     with pytest.raises(ConnectionRefusedError, match="Connection refused"):
-        await connect(address, None)
+        await connect(("127.0.0.1", dead_port), None)
 
 
 async def test_a_cancelled_connect_leaves_no_socket() -> None:

@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from tq import limits
+from tq.bench.processes import find_free_ports
 from tq.raft.transport import stream, tcp
 from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, MessageReader
 from tq.raft.transport.handshake import Handshake, Side
@@ -24,7 +25,7 @@ from tq.system import Clock, RealClock, RealRandom
 SECRET = b"s" * 32
 
 
-def listener(port: int = 0) -> socket.socket:
+def listener(port: int) -> socket.socket:
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind(("127.0.0.1", port))
@@ -53,8 +54,8 @@ class Peer:
         self.name = name
         self.secret = secret
         self.validate_peer = validate_peer
-        self.listener = listener()
-        self.port = self.listener.getsockname()[1]
+        (self.port,) = find_free_ports(1)
+        self.listener = listener(self.port)
         self.messages: list[tuple[str, int, bytes]] = []
         self.changes: list[tuple[str, bool]] = []
         self.gone: list[str] = []
@@ -260,15 +261,11 @@ async def test_restarted_peer_is_reconnected(pair: tuple[Peer, Peer]) -> None:
             await two.until(lambda: two.messages == [("n1", 0, b"again")])
 
 
-async def test_unreachable_peer_falls_back_to_original_address(
-    pair: tuple[Peer, Peer],
-) -> None:
+async def test_unreachable_peer_falls_back_to_original_address(pair: tuple[Peer, Peer], dead_port: int) -> None:
     one, two = pair
-    with listener() as unused_socket:
-        port = unused_socket.getsockname()[1]
     async with one.running(n2=two.port) as to_two:
         assert one.transport is not None
-        one.transport.set_peers({"n2": ("127.0.0.1", port)})
+        one.transport.set_peers({"n2": ("127.0.0.1", dead_port)})
         async with two.running(n1=one.port):
             await one.until(lambda: reaches(to_two, "n2"))
 

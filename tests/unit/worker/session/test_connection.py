@@ -15,7 +15,7 @@ from tq.net.connect import ConnectedSocket
 from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.protocol.addresses import Address, parse_one
+from tq.protocol.addresses import parse_one
 from tq.protocol.connection import NEED_DATA, BrokerConnection
 from tq.protocol.peer import ConnectionLost
 from tq.worker.session.connection import Connection, connect
@@ -53,11 +53,9 @@ async def test_unencodable_message_does_not_block_others() -> None:
         connection.close()
 
 
-async def test_connect_fails_without_a_listener() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address: Address = listener.getsockname()
+async def test_connect_fails_without_a_listener(dead_port: int) -> None:
     with pytest.raises(ConnectionLost, match=r"[Rr]efused"):
-        await connect(address, ConnectionOptions("here"), CachingResolver())
+        await connect(("127.0.0.1", dead_port), ConnectionOptions("here"), CachingResolver())
 
 
 async def test_read_reports_a_closed_connection() -> None:
