@@ -21,7 +21,7 @@ from tq import Client
 
 pytestmark = pytest.mark.timeout(1_800)
 
-IMAGE = "registry.example/tq:0.5.0"
+IMAGE = yaml.safe_load(dict(documented("Installation"))["yaml"])["image"]
 APP = """
 from tq import App
 
