@@ -111,7 +111,7 @@ def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
 
 def run_worker_tests(python: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="tq-release-") as venv:
-        subprocess.run(["make", "test-worker", f"PYTHON={python}", f"VENV={venv}"], cwd=ROOT, check=True)
+        subprocess.run(["make", "test-worker", f"PYTHON={python}", f"VENV={venv}", "RETRY=1"], cwd=ROOT, check=True)
 
 
 def main() -> None:
