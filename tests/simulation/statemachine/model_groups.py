@@ -182,7 +182,7 @@ class Groups:
         if (
             group.state in FINAL_STATES
             and not self.model.retention.outermost_group(id)
-            and not self.model.retention.has_referrer(id)
+            and (group.is_purging or not self.model.retention.has_referrer(id))
         ):
             self.purge(group)
         elif group.state in FINAL_STATES:
