@@ -40,7 +40,7 @@ from tq.worker.attempts.attempt import list_running_steps
 from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, PageCallback
-from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
+from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.outcomes import ITEMIZED, STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context, running_as_worker
@@ -49,7 +49,7 @@ from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 from tq.worker.executors.invoke import invoke
 from tq.worker.executors.pipe_protocol import ChildCondition
-from tq.worker.executors.pipe_requests import PendingRequests, RequestKind
+from tq.worker.executors.pipe_requests import REPLY_FIELD_COUNTS, PendingRequests
 from tq.worker.executors.process_group import lead_new_group
 from tq.worker.handlers import Handler, Handlers, load
 from tq.worker.log import configure_logging, mirror_to, warn_missing_capability
@@ -280,7 +280,7 @@ class ChildRunner:
         """
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        self._requests.send(RequestKind.CHECKPOINT, context.fence, [number, data], done)
+        self._requests.send(pipe_protocol.CHECKPOINT, context.fence, number, [data], done)
 
     def exit_with_outcome(self, context: Context, outcome: AttemptOutcome) -> None:
         """End an attempt whose handler is still running: send ``outcome`` to the worker, and exit this process.
@@ -298,7 +298,7 @@ class ChildRunner:
                 os._exit(1)
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        self._requests.send(RequestKind.STEPS, context.fence, [number, rows], done)
+        self._requests.send(pipe_protocol.APPEND_STEPS, context.fence, number, [rows], done)
 
     def set_value(self, context: Context, write: ValueWrite) -> None:
         """Send a stored value to the worker, which merges the writes."""
@@ -308,8 +308,7 @@ class ChildRunner:
             raise BrokerUnavailable(f"cannot send the value to the worker's main process: {error}") from error
 
     def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
-        decode = Acquired._make if isinstance(request, Acquire) else Settled._make
-        self._requests.send(RequestKind.LIMITS, context.fence, pipe_protocol.pack_limit_request(request), done, decode)
+        self._requests.send_limit_request(context.fence, request, done)
 
     def has_backlog(self) -> bool:
         """Return False. A child process suspends waiting tasks immediately, so queued tasks make no difference."""
@@ -321,7 +320,7 @@ class ChildRunner:
     def fetch_page(
         self, context: Context, request_number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        self._requests.send(RequestKind.PAGE, context.fence, [request_number, cursor, is_step_log], done)
+        self._requests.send(pipe_protocol.PAGE, context.fence, request_number, [cursor, is_step_log], done)
 
     # ---- commands from the worker ---------------------------------------------------------------------
 
@@ -349,8 +348,8 @@ class ChildRunner:
                 if kind == pipe_protocol.STOP:
                     _kind, is_lease_lost = frame
                     self._stop_handler(lost=is_lease_lost)
-                elif kind == pipe_protocol.REPLY:
-                    self._requests.on_reply(*frame[1:])
+                elif kind in REPLY_FIELD_COUNTS:
+                    self._requests.on_reply(frame)
                 elif kind == pipe_protocol.CLUSTER:
                     _kind, addresses, pin_fields = frame
                     get_pin(self._pins, map(tuple, addresses)).load_fields(pin_fields)
@@ -415,7 +414,7 @@ class ChildRunner:
         with self._lock:
             self._context = context
             # Ignore late replies to the previous attempt's step writes.
-            self._requests.discard(RequestKind.STEPS)
+            self._requests.discard_step_writes()
             self._is_busy = True
         self._inbox.put((handler, payload, context))
 

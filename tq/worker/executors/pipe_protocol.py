@@ -1,5 +1,8 @@
 """The frames that a worker and its child process exchange over a socket pair: a 4-byte length, then a CBOR list.
 
+If tq is upgraded or downgraded on disk, a running worker starts children of another release. The existing frames must
+therefore not change. A worker ignores the kinds of frame that it does not support.
+
 From the worker to the child:
 - ``[RUN, id, type, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content type, inputs, order
   key, max attempts, step history, limits, supports steps, supports values]`` starts an attempt. The deadline,
@@ -8,12 +11,19 @@ From the worker to the child:
 - ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
   clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
-- ``[REPLY, number, result | null, error | null]``
+- ``[CHECKPOINT_REPLY, number, error | null]``
+- ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
+- ``[APPEND_STEPS, fence, number, log time | null, statuses | null, error | null]`` acknowledges step records.
+- ``[LIMITS, number, response | null, error | null]``
 
 From the child to the worker:
 - ``[READY, error | null]`` reports that the app has been imported.
 - ``[PROGRESS, fence, done, total | null, note | null]``
-- ``[REQUEST, fence, number, kind, ...]`` needs a REPLY. See ``pipe_requests.py``.
+- ``[CHECKPOINT, fence, number, data | null]``
+- ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
+- ``[APPEND_STEPS, fence, number, rows]``
+- ``[LIMITS, fence, number, is acquire, ...]`` acquires or settles named limits.
+- ``[LIMIT_DETAIL, fence, number, detail]`` may precede LIMITS, with the limits' declarations or a snooze's error.
 - ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[ITEM, fence, kind, body]`` is the outcome of a batch's next item. All together could exceed a frame's size.
@@ -38,12 +48,16 @@ STOP: Final = 1
 READY: Final = 2
 OUTCOME: Final = 3
 PROGRESS: Final = 4
+CHECKPOINT: Final = 5
+CHECKPOINT_REPLY: Final = 6
+PAGE: Final = 7
+APPEND_STEPS: Final = 8
 RUNNING_STEPS: Final = 9
+LIMITS: Final = 10
 ITEM: Final = 11
 VALUE: Final = 12
 CLUSTER: Final = 13
-REQUEST: Final = 14
-REPLY: Final = 15
+LIMIT_DETAIL: Final = 14
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")
@@ -94,7 +108,7 @@ class Unpacker:
 
 
 def pack_limit_request(request: LimitRequest) -> list[Any]:
-    """Return the arguments of a child's request about named limits."""
+    """Return the arguments of a child's request about named limits. The last one is the optional detail."""
     if isinstance(request, Acquire):
         return [
             True,
@@ -119,8 +133,7 @@ def unpack_limit_request(fields: list[Any]) -> LimitRequest:
     is_acquire, charge_number, *others = fields
     if is_acquire:
         uses, wait_ms, is_idle, step, declared = others
-        return Acquire(
-            charge_number, uses_from_wire(uses), wait_ms, is_idle, step, tuple(map(LimitDeclaration._make, declared))
-        )
+        declarations = tuple(map(LimitDeclaration._make, declared or ()))
+        return Acquire(charge_number, uses_from_wire(uses), wait_ms, is_idle, step, declarations)
     used, is_unused, pause, error = others
-    return Settle(charge_number, used, is_unused, pause and Pause(*pause), error)
+    return Settle(charge_number, used, is_unused, pause and Pause(*pause), error or "")

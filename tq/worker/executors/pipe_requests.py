@@ -1,34 +1,37 @@
 """The requests that a handler in a child process makes to the broker, through its worker.
 
-The child numbers each request and keeps its callback (``PendingRequests``). The worker passes the request to the
-attempt's channel, and replies with that number and a result or an error (``relay``).
+The child keeps each request's callback (``PendingRequests``). The worker passes the request to the attempt's channel,
+and replies with the request's number and a result or an error (``relay``).
 """
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import count
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tq.errors import BrokerUnavailable, StaleFence, TqError, from_wire, to_wire
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
 from tq.worker.executors import pipe_protocol
+from tq.worker.executors.pipe_protocol import APPEND_STEPS, CHECKPOINT, CHECKPOINT_REPLY, LIMIT_DETAIL, LIMITS, PAGE
 
 Send = Callable[[list[Any]], None]
 
+REQUEST_NAMES: Final = {CHECKPOINT: "checkpoint", PAGE: "page", APPEND_STEPS: "step record", LIMITS: "limit"}
+REPLY_FIELD_COUNTS: Final = {CHECKPOINT_REPLY: 0, PAGE: 2, APPEND_STEPS: 2, LIMITS: 1}
+"""The number of fields between each reply's header and its error."""
 
-class RequestKind(enum.StrEnum):
-    """The kinds of request. Each comment has the arguments, and then the result."""
 
-    CHECKPOINT = "checkpoint"  # number, data; null
-    PAGE = "page"  # number, cursor, is step log; [rows, cursor]
-    STEPS = "step record"  # first number, rows; [log time, statuses]
-    LIMITS = "limit"  # see `pack_limit_request`; `Acquired` or `Settled`
+def _reply_header(kind: int, fence: int, number: int) -> tuple[int, ...]:
+    """Return the first fields of the reply to a request, which identify that request."""
+    if kind == APPEND_STEPS:  # Only the numbers of step records repeat in another attempt.
+        return kind, fence, number
+    return CHECKPOINT_REPLY if kind == CHECKPOINT else kind, number
 
 
 class Pending(NamedTuple):
-    kind: RequestKind
     done: Callable[[Any], None]
     decode: Callable[[list[Any]], object]
 
@@ -38,65 +41,80 @@ class PendingRequests:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._numbers = count()
-        self._pending: dict[int, Pending] = {}
+        self._limit_numbers = count()
+        self._pending: dict[tuple[int, ...], Pending] = {}
 
     def send(
         self,
-        kind: RequestKind,
+        kind: int,
         fence: int,
+        number: int,
         arguments: Sequence[object],
         done: Callable[[Any], None],
         decode: Callable[[list[Any]], object] = tuple,
     ) -> None:
         """Send a request. ``done`` receives the decoded result or a ``TqError``."""
-        number = next(self._numbers)
-        self._pending[number] = Pending(kind, done, decode)
+        header = _reply_header(kind, fence, number)
+        self._pending[header] = Pending(done, decode)
         try:
-            self._send([pipe_protocol.REQUEST, fence, number, kind.value, *arguments])
+            self._send([kind, fence, number, *arguments])
         except OSError as error:
-            self._pending.pop(number, None)
-            done(BrokerUnavailable(f"cannot send the {kind} request to the worker's main process: {error}"))
+            self._pending.pop(header, None)
+            name = REQUEST_NAMES[kind]
+            done(BrokerUnavailable(f"cannot send the {name} request to the worker's main process: {error}"))
 
-    def on_reply(self, number: int, result: list[Any] | None, error: list[Any] | None) -> None:
-        pending = self._pending.pop(number, None)
+    def send_limit_request(self, fence: int, request: LimitRequest, done: LimitCallback) -> None:
+        number = next(self._limit_numbers)
+        *arguments, detail = pipe_protocol.pack_limit_request(request)
+        if detail:
+            with suppress(OSError):  # The request itself then fails too.
+                self._send([LIMIT_DETAIL, fence, number, detail])
+        response_class = Acquired if isinstance(request, Acquire) else Settled
+        self.send(LIMITS, fence, number, arguments, done, lambda fields: response_class(*fields[0]))
+
+    def on_reply(self, frame: list[Any]) -> None:
+        header_end = -1 - REPLY_FIELD_COUNTS[frame[0]]
+        pending = self._pending.pop(tuple(frame[:header_end]), None)
         if pending is None:
             return
+        *fields, error = frame[header_end:]
         if error is not None:
             pending.done(from_wire(error))
         else:
-            pending.done(None if result is None else pending.decode(result))
+            pending.done(pending.decode(fields) if fields else None)
 
-    def discard(self, kind: RequestKind) -> None:
-        """Ignore the replies to the unanswered requests of one kind."""
-        for number, pending in self._pending.copy().items():
-            if pending.kind is kind:
-                self._pending.pop(number, None)
+    def discard_step_writes(self) -> None:
+        """Ignore the replies to the unanswered requests that store step records."""
+        for header in self._pending.copy():
+            if header[0] == APPEND_STEPS:
+                self._pending.pop(header, None)
 
 
-def relay(attempt: RunningAttempt, send: Send, fence: int, number: int, kind: str, *arguments: Any) -> None:
+def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: int, *arguments: Any) -> None:
     """Forward the request of the child that is running ``attempt``, and ``send`` the reply when it arrives."""
+    header = _reply_header(kind, fence, number)
 
     def reply(result: Sequence[object] | TqError | None) -> None:
         if isinstance(result, TqError):
-            send([pipe_protocol.REPLY, number, None, to_wire(result)])
+            send([*header, *[None] * REPLY_FIELD_COUNTS[header[0]], to_wire(result)])
         else:
-            send([pipe_protocol.REPLY, number, None if result is None else list(result), None])
+            fields = list(result or ())
+            send([*header, fields, None] if kind == LIMITS else [*header, *fields, None])
 
     # Each item of a batch has its own dependency results.
-    candidates = attempt.items if attempt.items and kind == RequestKind.PAGE else [attempt]
+    candidates = attempt.items if attempt.items and kind == PAGE else [attempt]
     context = next((each.context for each in candidates if each.fence == fence), None)
     if context is None or context.channel is None:
-        ended = StaleFence(f"cannot send the {kind} request: the attempt has already ended")
-        reply((None, None) if kind == RequestKind.PAGE else ended)  # A page without rows has that meaning.
-    elif kind == RequestKind.CHECKPOINT:
-        checkpoint_number, data = arguments
-        context.channel.save_checkpoint(context, checkpoint_number, data, reply)
-    elif kind == RequestKind.PAGE:
-        page_number, cursor, is_step_log = arguments
-        context.channel.fetch_page(context, page_number, cursor, reply, is_step_log)
-    elif kind == RequestKind.STEPS:
-        first_number, rows = arguments
-        context.channel.append_steps(context, first_number, rows, reply)
+        ended = StaleFence(f"cannot send the {REQUEST_NAMES[kind]} request: the attempt has already ended")
+        reply((None, None) if kind == PAGE else ended)  # A page without rows has that meaning.
+    elif kind == CHECKPOINT:
+        (data,) = arguments
+        context.channel.save_checkpoint(context, number, data, reply)
+    elif kind == PAGE:
+        cursor, is_step_log = arguments
+        context.channel.fetch_page(context, number, cursor, reply, is_step_log)
+    elif kind == APPEND_STEPS:
+        (rows,) = arguments
+        context.channel.append_steps(context, number, rows, reply)
     else:
         context.channel.request_limits(context, pipe_protocol.unpack_limit_request(list(arguments)), reply)

@@ -443,6 +443,7 @@ class ProcessExecutor:
         Each message carries the fencing token (``fence``) of its attempt. A message with a different token comes from
         an earlier attempt in the same child, and is ignored or rejected.
         """
+        limit_details: dict[int, object] = {}  # By request number.
         while True:
             kind, fence, *fields = await self._receive(child)
             if kind == pipe_protocol.OUTCOME:
@@ -457,8 +458,15 @@ class ProcessExecutor:
             elif kind == pipe_protocol.RUNNING_STEPS:
                 if fence == attempt.fence:
                     attempt.child_steps = [(name, started_ms) for name, started_ms in fields[0]]
-            elif kind == pipe_protocol.REQUEST:
-                pipe_requests.relay(attempt, lambda frame: self._send(child, pipe_protocol.pack(frame)), fence, *fields)
+            elif kind == pipe_protocol.LIMIT_DETAIL:
+                number, detail = fields
+                limit_details[number] = detail
+            elif kind in pipe_requests.REQUEST_NAMES:
+                if kind == pipe_protocol.LIMITS:
+                    fields.append(limit_details.pop(fields[0], None))
+                pipe_requests.relay(
+                    attempt, lambda frame: self._send(child, pipe_protocol.pack(frame)), kind, fence, *fields
+                )
             elif kind == pipe_protocol.VALUE and fence == attempt.fence and attempt.context.channel is not None:
                 attempt.context.channel.set_value(attempt.context, ValueWrite._make(fields))
 

@@ -21,7 +21,6 @@ from tq.model.enums import COMPLETE, FAIL
 from tq.worker.attempts.outcomes import STOPPED
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.child import ProgressSender
-from tq.worker.executors.pipe_requests import RequestKind
 
 MODULE = "tests.unit.worker.process_handlers"
 
@@ -142,12 +141,12 @@ def test_immediate_stop_stops_or_finds_the_attempt_finished(wire: Wire) -> None:
 def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new", b"old")
-    _, fence, number, kind, _checkpoint_number, data = wire.receive_frame()
-    assert (kind, fence, data) == (RequestKind.CHECKPOINT, 5, b"new")
+    kind, fence, number, data = wire.receive_frame()
+    assert (kind, fence, data) == (pipe_protocol.CHECKPOINT, 5, b"new")
     while not wire.words:
         wire.words.append(wire.receive())
     assert wire.words == [[pipe_protocol.PROGRESS, 5, 1, 2, "begins"]]
-    wire.send(pipe_protocol.REPLY, number, None, None)
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)
     assert wire.receive_frame() == [
         pipe_protocol.OUTCOME,
         5,
@@ -161,7 +160,7 @@ def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_frame()[2]
-    wire.send(pipe_protocol.REPLY, number, None, to_wire(StaleFence("gone")))
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, to_wire(StaleFence("gone")))
     frame = wire.receive_frame()
     assert frame[:3] == [pipe_protocol.OUTCOME, 5, FAIL]
     assert frame[3][0][:2] == ["tq.errors.StaleFence", "gone"]
@@ -173,7 +172,7 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     number = wire.receive_frame()[2]
     wire.send(pipe_protocol.STOP, False)
     assert wire.receive_frame()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
-    wire.send(pipe_protocol.REPLY, number, None, None)  # Nothing is waiting for this reply any more.
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # Nothing is waiting for this reply any more.
     wire.job("pid")
     assert wire.receive_frame()[2] == COMPLETE
 
@@ -181,10 +180,10 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
 def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     wire.receive()
     wire.job("pays", b"700")
-    _, fence, number, kind, first_number, _rows = wire.receive()
-    assert (kind, fence, first_number) == (RequestKind.STEPS, 5, 0)
-    wire.send(pipe_protocol.REPLY, number - 1, None, to_wire(StaleFence("gone")))
-    wire.send(pipe_protocol.REPLY, number, [1, [0]], None)
+    kind, fence, number, _rows = wire.receive()
+    assert (kind, fence, number) == (pipe_protocol.APPEND_STEPS, 5, 0)
+    wire.send(pipe_protocol.APPEND_STEPS, 4, 0, 0, [], to_wire(StaleFence("gone")))
+    wire.send(pipe_protocol.APPEND_STEPS, 5, 0, 1, [0], None)
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
