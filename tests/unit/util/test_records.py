@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import subprocess
 import sys
 import weakref
 from collections.abc import Callable
@@ -94,6 +95,20 @@ def test_first_use_matches_attrs(decorator: str, eq: bool) -> None:
     )
     assert ours == theirs
     assert ours["repr"] == "Order(id=1, items=('a',))"
+
+
+def test_public_record_can_be_inspected_or_mocked_before_its_first_use() -> None:
+    program = """
+import attrs, inspect, tq
+from unittest import mock
+assert attrs.inspect(tq.CronInfo).is_frozen
+assert inspect.signature(mock.create_autospec(tq.TaskInfo)) == inspect.signature(tq.TaskInfo)
+with mock.patch.object(tq.Unique, "__init__", autospec=True, return_value=None) as init:
+    tq.Unique("key")
+assert init.call_args.args[1:] == ("key",)
+assert tq.Unique("key").key == "key"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_declared_method_is_kept() -> None:
