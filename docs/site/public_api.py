@@ -31,7 +31,7 @@ INTERNAL_MEMBERS = {
     "GroupHandle": "blaming_member returns",
     "GroupInfo": "of",
     "GroupSpec": "row",
-    "Handlers": "add get mark_durable",
+    "Handlers": "add get mark_custom_codec mark_durable",
     "Inline": "begin",
     "Job": "of",
     "JsonCodec": "check",

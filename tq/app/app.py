@@ -28,7 +28,7 @@ from tq.app.limit import Limit, LimitRegistry
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
-from tq.app.serialization.custom_codecs import encrypts
+from tq.app.serialization.custom_codecs import encrypts, is_default
 from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
 from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
@@ -449,6 +449,8 @@ class App(CopiedByReference):
             resources=definition.resources,
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
+        if not is_default(definition.codec):
+            self._handlers.mark_custom_codec(definition.name)
         self._definitions[definition.name] = definition
 
     def _unregister(self, name: str) -> None:

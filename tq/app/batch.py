@@ -21,6 +21,7 @@ from tq.app.interfaces import AppInterface
 from tq.app.invoke import TaskInvoker
 from tq.app.limit import about, reject_once
 from tq.app.serialization.codecs import Codec, Hints
+from tq.app.serialization.custom_codecs import is_default
 from tq.app.serialization.numpy_scalars import from_array
 from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import UnresolvedHint, materialize
@@ -184,7 +185,7 @@ class BatchInvoker(TaskInvoker):
     """
 
     def run(self, payload: bytes, context: Any, **resources: Any) -> ItemOutcomes:
-        call = _Call(context)
+        call = _Call(context, self._definition.codec)
         for item in context.items:
             with call.isolating(item), _as_bad_arguments():
                 inputs = {} if item.context.inputs is None else self._parent_results.bind(item.context)
@@ -192,7 +193,7 @@ class BatchInvoker(TaskInvoker):
         return self._finish(call, self._definition.function(call.start(), **resources) if call.items else None)
 
     async def arun(self, payload: bytes, context: Any, **resources: Any) -> ItemOutcomes:
-        call = _Call(context)
+        call = _Call(context, self._definition.codec)
         for item in context.items:
             with call.isolating(item), _as_bad_arguments():
                 inputs = {} if item.context.inputs is None else await self._parent_results.abind(item.context)
@@ -247,8 +248,9 @@ class _Call:
         outcomes: The outcomes so far, by fence.
     """
 
-    def __init__(self, context: BatchContext) -> None:
+    def __init__(self, context: BatchContext, codec: Codec) -> None:
         self.context = context
+        self._codec = codec
         self.items: list[Item] = []
         self.outcomes: dict[int, Any] = {}
         self._values: list[Any] = []
@@ -265,7 +267,7 @@ class _Call:
     def fail(self, item: Item, error: BaseException) -> None:
         outcome = self.outcomes[item.context.fence] = outcome_of_error(error, item.context.give_up_on)
         if outcome.kind == SNOOZE:
-            charges_of(self.context).note_pause(error)
+            charges_of(self.context).note_pause(error, has_custom_codec=not is_default(self._codec))
 
     @contextmanager
     def isolating(self, item: Item) -> Iterator[None]:

@@ -47,6 +47,7 @@ class Handler:
         reads_pages: Whether it fetches dependency results itself. Otherwise they are all fetched before it starts.
         is_durable: Whether it starts step histories that only brokers from 0.4.0 on can handle.
         batch: Its rule, if it runs batches. It then finds the payloads in its context, which is a ``BatchContext``.
+        has_custom_codec: Whether it belongs to a task with a custom codec, whose values may be encrypted.
     """
 
     type: str
@@ -58,6 +59,7 @@ class Handler:
     reads_pages: bool = False
     is_durable: bool = False
     batch: BatchRule | None = None
+    has_custom_codec: bool = False
 
     gives_up = renamed_attribute("gives_up", "give_up_on")
     asks = renamed_attribute("asks", "resources")
@@ -162,6 +164,10 @@ class Handlers:
     def mark_durable(self, type: str) -> None:
         """Record that the registered handler for this type is that of an ``@app.durable_task``."""
         self.add(attrs.evolve(self._by_type[type], is_durable=True))
+
+    def mark_custom_codec(self, type: str) -> None:
+        """Record that the registered handler for this type is that of a task with a custom codec."""
+        self.add(attrs.evolve(self._by_type[type], has_custom_codec=True))
 
     def mark_batch(self, type: str, rule: BatchRule) -> None:
         """Record that the registered handler for this type is that of an ``@app.batch_task``."""

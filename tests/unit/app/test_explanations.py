@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from tests.unit.broker.authn.guarded import ADMIN
-from tq import App, Fatal, Finished, Snooze, WaitTimeout, group, step
+from tq import App, Fatal, Finished, JsonCodec, Middleware, Snooze, WaitTimeout, group, step
 from tq.observability.diagnostics import list_problems
 from tq.testing import memory_broker
 from tq.util.redact import mask_secrets
@@ -104,6 +104,39 @@ def test_snoozed_task_reports_the_cause_until_it_completes(cause, expected):
         assert handle.explain().facts.get("snooze_error") == expected
         handle.result()
         assert "snooze_error" not in handle.explain().facts
+
+
+@pytest.mark.parametrize("caller", ["task", "step", "batch", "item", "middleware"])
+def test_custom_codec_withholds_the_message_behind_a_snooze(caller):
+    class Custom(JsonCodec): ...
+
+    class Postpone(Middleware):
+        def before(self, ctx):
+            raise snooze
+
+    app = App(codec=Custom(), worker_middleware=[Postpone()] if caller == "middleware" else [])
+    requests = app.limit("requests", rate="100/s")
+    snooze = Snooze(60, pause=requests)
+    snooze.__cause__ = OSError("private")
+
+    def call(value):
+        if caller == "item":
+            return [snooze]
+        raise snooze
+
+    def run_step(value):
+        step(name="call", limits=[requests])(call)(value)
+
+    if caller in ("batch", "item"):
+        task = app.batch_task(size=1, wait=0)(call)
+    else:
+        task = app.task(run_step if caller == "step" else call)
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = task.submit(1)
+        broker.advance(5)
+        assert handle.explain().facts["snooze_error"] == "OSError"
+        assert "private" not in repr([handle.explain(), app.client.limits()])
 
 
 @pytest.mark.parametrize("caller", ["task", "step"])

@@ -23,6 +23,7 @@ from tq.app.durable.limit_resumption import Resumption
 from tq.app.durable.step_call import StepCall
 from tq.app.effects import Effect, Effects
 from tq.app.limit import Limit, to_declarations
+from tq.app.serialization.custom_codecs import is_default
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.verdicts import Stopped
 from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of, describe_snooze_cause
@@ -111,7 +112,8 @@ class StepLimits:
         except Exception as error:
             if (requested_pause := self._charges.find_pause(error)) is None:
                 raise
-            cause = describe_snooze_cause(error)
+            codec = self._context.codec
+            cause = describe_snooze_cause(error, has_custom_codec=codec is not None and not is_default(codec))
         finally:
             STEP_CHARGE.reset(token)
             settlement = self._charges.settle(charge, requested_pause, cause)

@@ -131,12 +131,12 @@ class AttemptCharges:
             key = next((use.key for charge in self.in_scope() for use in charge.uses if use.name == name), None)
         return Pause(name, key, max(for_ms, PAUSE_MS_MIN))
 
-    def note_pause(self, error: BaseException) -> None:
+    def note_pause(self, error: BaseException, *, has_custom_codec: bool) -> None:
         """Remember the pause and the cause of the task's own ``Snooze``, which ``finish`` sends to the broker.
 
         If several items of a batch ask for one, the longest applies.
         """
-        self._snooze_error = describe_snooze_cause(error) or self._snooze_error
+        self._snooze_error = describe_snooze_cause(error, has_custom_codec=has_custom_codec) or self._snooze_error
         pause = self.find_pause(error)
         if pause is not None and (self._pause is None or pause.for_ms > self._pause.for_ms):
             self._pause = pause
@@ -237,13 +237,17 @@ class AttemptCharges:
         return list(self._settlements)
 
 
-def describe_snooze_cause(error: BaseException) -> str:
-    """Return the exception that a traceback would show as the cause of a ``Snooze``, or an empty string."""
+def describe_snooze_cause(error: BaseException, *, has_custom_codec: bool) -> str:
+    """Return the exception that a traceback would show as the cause of a ``Snooze``, or an empty string.
+
+    The broker stores this text unencrypted. Any custom codec may encrypt, so its tasks report only the type.
+    """
     snooze = deciding(error)
     cause = snooze.__cause__ if snooze.__suppress_context__ else snooze.__context__
     if cause is None:
         return ""
-    text = mask_secrets(f"{error_type_name(type(cause))}: {error_message(cause)[: limits.ERROR_TEXT_BYTES_MAX]}")
+    message = "" if has_custom_codec else f": {error_message(cause)[: limits.ERROR_TEXT_BYTES_MAX]}"
+    text = mask_secrets(error_type_name(type(cause)) + message)
     return replace_surrogates(" ".join(text.split()))[: limits.SNOOZE_ERROR_CHARS_MAX]
 
 

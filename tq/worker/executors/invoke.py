@@ -165,7 +165,7 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
     kind, body = outcome_of_error(original, handler.give_up_on)
     if kind == SNOOZE and context.channel is not None:
-        charges_of(context).note_pause(original)
+        charges_of(context).note_pause(original, has_custom_codec=handler.has_custom_codec)
     if kind == MISMATCHED and context.charges is not None:
         charges_of(context).refund_task()
     if kind == FAIL and context.step_log is not None:
