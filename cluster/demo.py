@@ -43,7 +43,7 @@ NEXT_STEPS = """
 Next steps:
   cluster/demo_tasks.py             the tasks in this demo, as a template for your own
   tq dev cluster.demo_tasks         run them with a broker, a worker and the web UI
-  docs/start/tutorial.md                  from your first task to a three-node cluster
+  docs/start/tutorial.md            from your first task to a three-node cluster
   make cluster                      run a local three-node cluster until Ctrl-C"""
 
 
