@@ -331,7 +331,14 @@ OTHER_LIBRARIES_PRIVATE_NAMES = {
 """The private names of other libraries that an integration imports or looks up by a string."""
 
 NAMED_TUPLE_MEMBERS = {"_replace", "_asdict", "_fields", "_field_defaults", "_make"}
-PACKAGE_PRIVATE_MEMBERS = {"_build_manifest", "_concurrency_key", "_observe_index", "_publishes_options", "_watched"}
+PACKAGE_PRIVATE_MEMBERS = {
+    "_build_manifest",
+    "_default_runtime",
+    "_concurrency_key",
+    "_observe_index",
+    "_publishes_options",
+    "_watched",
+}
 """Members of public classes that other parts of tq use. Their underscore keeps them out of the public API."""
 
 BROAD_EXCEPTIONS = {"Exception", "BaseException"}

@@ -147,7 +147,7 @@ class App(CopiedByReference):
     ) -> None:
         if runtime not in tuple(RUNTIMES):
             raise InvalidRequest.of("runtime", runtime, 'must be "trio" or "asyncio"')
-        self._runtime = runtime
+        self._default_runtime = runtime
         """The default event loop of the app's coroutines."""
         self._publishes_options = check_bool("publish_options", publish_options)
         self.codec = codec or JsonCodec()
@@ -442,7 +442,7 @@ class App(CopiedByReference):
         self._handlers.register(
             definition.name,
             handler,
-            executor=_choose_executor(definition, options, self._runtime),
+            executor=_choose_executor(definition, options, self._default_runtime),
             # The codec chooses the content type of each result.
             content_type="",
             give_up_on=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
