@@ -16,6 +16,7 @@ from tq.broker.offline import read_tasks, restore
 from tq.statemachine import format_version
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.tasks import tombstones
+from tq.store.store import STORE_FORMAT
 from tq.system import RealClock, RealDisk, RealRandom
 
 
@@ -63,7 +64,7 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
         env={"PYTHONPATH": str(old.code)}, capture_output=True, text=True, timeout=WAIT_S, check=False,
     )  # fmt: skip
     assert old_restore.returncode != 0
-    assert f"format {FORMAT}" in old_restore.stderr
+    assert f"format {STORE_FORMAT}" in old_restore.stderr
     assert [path.name for path in rejected.iterdir()] == ["lock"]
 
     del broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"]

@@ -19,7 +19,7 @@ from tests.integration.upgrade.suspended import take_effects
 from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
-from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.log_formats import LIMITS_FORMAT
 from tq.store import keys, lmdb_file
 from tq.store.tables import Table
 
@@ -203,5 +203,5 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         eventually("all nodes are caught up and idle", lambda: is_caught_up(client), cluster.nodes[0], WAIT_S)
     for node in cluster.nodes:
         node.kill()
-    assert {read_format(node) for node in cluster.nodes} == {FORMAT if release is released.FOURTH else release.formats}
+    assert {read_format(node) for node in cluster.nodes} == {max(LIMITS_FORMAT, release.formats)}
     assert len({read_digest(sandbox.folder, node) for node in cluster.nodes}) == 1
