@@ -71,5 +71,5 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
     use_version(broker, old)
     broker.start()
     assert broker.wait(WAIT_S) != 0
-    assert f"format {FORMAT}" in broker.tail()
+    assert f"format {STORE_FORMAT}" in broker.tail()
     run_version(None, "upgraded again")
