@@ -126,9 +126,8 @@ def assert_converged(nodes: list[Broker], load: Load | None = None) -> None:
             index = client.submit("echo", b"the last").id and client.last_index
         for node in nodes:
             wait_applied(node, index)
-        for node in nodes:
-            node.terminate()
-        assert [node.wait(40) for node in nodes] == [0, 0, 0]
+        # The leader stops last. Otherwise, its successor would add entries that only some nodes apply.
+        assert [node.stop(40) for node in sorted(nodes, key=Broker.is_leader)] == [0, 0, 0]
         states = {read_state(node) for node in nodes}
         if len({index for index, _ in states}) == 1:
             assert len(states) == 1, "the states of the nodes differ"
