@@ -10,11 +10,12 @@ import attrs
 from attrs import validators
 
 FILE = Path(__file__).with_name("differences.toml")
+KINDS = ("corrected result", "reworded message", "internals", "speed")
 
 
 @attrs.frozen
 class Difference:
-    kind: str = attrs.field(validator=validators.in_(("corrected result", "reworded message", "internals")))
+    kind: str = attrs.field(validator=validators.in_(KINDS))
     reason: str = attrs.field(validator=validators.min_len(1))
     tests: list[str]
 
