@@ -17,6 +17,7 @@ import attrs
 import pytest
 from celery import _state
 from celery.app import builtins  # noqa: F401  # Registers Celery's finalizers.
+from celery.backends.redis import RedisBackend
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Process, Sandbox, eventually, find_free_ports
 from tests.support.programs import program
@@ -103,6 +104,17 @@ class GuideApp:
         source = process or self.workers[0]
         eventually(f"the log contains {text!r}", lambda: text in source.log.read_text()[skip:], source)
 
+    def close(self) -> None:
+        """Kill the workers, and close the app's connections."""
+        for worker in self.workers:
+            worker.kill_group()
+        if isinstance(results := self.app.backend, RedisBackend):
+            # Celery leaves these open, and reconnects to unsubscribe whenever a pending result is garbage collected.
+            results.result_consumer.subscribed_to.clear()
+            results.result_consumer.stop()
+            results.client.connection_pool.disconnect()
+        self.app.close()
+
 
 @pytest.fixture(scope="session")
 def sandbox() -> Iterator[Sandbox]:
@@ -161,8 +173,7 @@ def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]
         for worker in page.workers:
             if request.session.testsfailed > failed_before:
                 print(worker.tail(80))
-            worker.kill_group()
-        page.app.close()
+        page.close()
 
 
 def load(file: Path) -> ModuleType:

@@ -221,9 +221,7 @@ def observe(setup: Setup, sandbox: Sandbox, urls: Callable[[str], str]) -> dict[
         try:
             return Run(page, setup, environ).observe()
         finally:
-            for worker in page.workers:
-                worker.kill_group()
-            page.app.close()
+            page.close()
 
 
 @pytest.fixture(scope="module")
