@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import groupby
+from queue import SimpleQueue
+from unittest import mock
 
 import pytest
 
+from tests.unit.client.positions import inject_at
 from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.model.enums import COMPLETE, FAIL
@@ -16,7 +18,7 @@ from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
-from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.executors.threads import HandlerThread, ThreadExecutor
 from tq.worker.handlers import Handlers
 
 
@@ -188,34 +190,41 @@ def test_late_stop_affects_nothing(rig: Rig) -> None:
     assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
-def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
-    """Short handlers are interrupted at about the time they return. Each finishes once."""
+def stop_at(position: int) -> tuple[int, int]:
+    """Stop an attempt at the given instruction of its thread, and check that the next attempt is not affected.
 
-    def handler(payload: bytes, ctx: Context) -> bytes:
-        for _ in range(20):
-            pass
-        return payload
+    Return the kind of the stopped attempt's outcome, and the number of instructions that were traced.
+    """
+    rig = Rig()
+    rig.handlers.register("t", lambda payload, ctx: payload)
+    attempt = create_attempt(rig.handlers, "t")
+    run = HandlerThread.run
+    traced: SimpleQueue[int] = SimpleQueue()
 
-    rig.handlers.register("t", handler)
-    count = 4_000
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    try:
-        for number in range(1, count + 1):
-            attempt = create_attempt(rig.handlers, "t", number=number)
-            rig.threads.start(attempt)
-            for _ in range(number % 100 * 10):
-                pass  # Vary the timing.
-            request_stop(attempt)
-            rig.threads.stop(attempt)
-            rig.until_ended(number)
-    finally:
-        sys.setswitchinterval(interval)
-    outcomes = Counter(outcome[0] for _, outcome in rig.ends.outcomes)
-    assert outcomes.keys() == {COMPLETE, STOPPED_OUTCOME[0]}, "the moments were not mixed"
-    assert outcomes.total() == count
-    assert len(rig.threads._idle) <= 1
-    assert all(thread.is_alive() for thread in rig.threads._idle)
+    def stop() -> None:
+        request_stop(attempt)
+        rig.threads.stop(attempt)
+
+    def traced_run(thread: HandlerThread) -> None:
+        # The event loop would have to wait while the thread holds its lock.
+        traced.put(inject_at(position, stop, lambda: run(thread), postpone=lambda _frame: thread._lock._is_owned()))
+
+    with mock.patch.object(HandlerThread, "run", traced_run):
+        rig.threads.start(attempt)
+        rig.until_ended(1)
+    rig.threads.start(create_attempt(rig.handlers, "t", number=2))
+    rig.until_ended(2)
+    assert [number for number, _outcome in rig.ends.outcomes] == [1, 2]
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
+    assert [thread.is_alive() for thread in rig.threads._idle] == [True]
+    rig.threads.close()
+    return rig.ends.outcome_of(1)[0], traced.get(timeout=20)
+
+
+def test_stop_at_any_moment_loses_no_attempt_or_thread() -> None:
+    count = max(stop_at(0)[1] for _ in range(3))  # Python 3.12 does not trace every instruction on the first run.
+    kinds = [stop_at(position)[0] for position in range(1, count + 1)]
+    assert [kind for kind, _positions in groupby(kinds)] == [STOPPED_OUTCOME[0], COMPLETE]
 
 
 def test_close_stops_idle_threads(rig: Rig) -> None:
