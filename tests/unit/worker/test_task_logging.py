@@ -370,7 +370,7 @@ def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
 from tq.observability import log_setup
 class Pipe:
-    def write(self, data): return os.sched_yield() or os.write(2, data[:16])
+    def write(self, data): return os.sched_yield() or os.write(2, data[:256])
 log_setup.configure('info', 'json', raw=Pipe())
 worker_log.log_bridge.stdlib_hooks.install()
 start = threading.Barrier(4)
