@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Iterator
 from itertools import groupby
 from queue import SimpleQueue
-from unittest import mock
 
 import pytest
 
@@ -209,7 +208,8 @@ def stop_at(position: int) -> tuple[int, int]:
         # The event loop would have to wait while the thread holds its lock.
         traced.put(inject_at(position, stop, lambda: run(thread), postpone=lambda _frame: thread._lock._is_owned()))
 
-    with mock.patch.object(HandlerThread, "run", traced_run):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HandlerThread, "run", traced_run)
         rig.threads.start(attempt)
         rig.until_ended(1)
     rig.threads.start(create_attempt(rig.handlers, "t", number=2))
