@@ -41,7 +41,9 @@ THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: ste
 FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.5.0: named limits, batches, hooks, tombstones
 FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH]
+# 0.6.0: manifests, store format 2
+SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH]
 PREVIOUS = RELEASES[-1]
 
 
