@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-FORMAT = 7
+FORMAT = 8
 """The newest format."""
 
 # Format 1 has the original commands. Format 2 added queue settings and checkpoints. Format 3 added API keys, the audit
@@ -100,3 +100,5 @@ SNOOZE_ERRORS_FORMAT: Final = 7
 """Tasks and limits store the exception behind a snooze, and limits count their consecutive pauses."""
 OFFERED_LIMITS_FORMAT: Final = 7
 """A submitter can declare a limit that no worker declares."""
+
+# ---- Format 8 (release 0.7.0) ----
