@@ -1,12 +1,13 @@
 """tq uses only those operating system calls that exist on the platforms on which the calling module runs.
 
 mypy knows which names each platform has, but needs half a minute per platform for all of tq. This test gives it only
-``tq/portability.py`` and a list of the names that the other modules use. ``make platforms`` runs the complete check.
+``tq/portability/`` and a list of the names that the other modules use. ``make platforms`` runs the complete check.
 """
 
 from __future__ import annotations
 
 import re
+import shutil
 from collections import defaultdict
 from fnmatch import fnmatch
 from functools import cache
@@ -17,18 +18,18 @@ import pytest
 from tests.repo.sources import FILES, ROOT, parse
 from tests.tools.platforms import UNIX_ONLY, run_mypy, runs_on
 
-PORTABILITY = "tq/portability.py"
+PORTABILITY = "tq/portability/"
 SYSTEM_MODULES = ("errno", "fcntl", "mmap", "os", "resource", "select", "signal", "socket", "time")
 
 
 @cache
 def find_system_names() -> dict[str, set[str]]:
-    """Return each name from ``SYSTEM_MODULES`` that tq uses outside the portability module, with the files that do."""
+    """Return each name from ``SYSTEM_MODULES`` that tq uses outside the portability package, with the files that do."""
     imports_system_module = re.compile(rf"^\s*(import|from) ({'|'.join(SYSTEM_MODULES)})\b", re.MULTILINE)
     paths_by_name = defaultdict(set)
     for path in FILES:
         text = (ROOT / path).read_text("utf-8")
-        if path != PORTABILITY and imports_system_module.search(text):
+        if not path.startswith(PORTABILITY) and imports_system_module.search(text):
             for _line, name in parse(path, text).uses:
                 if name.partition(".")[0] in SYSTEM_MODULES:
                     paths_by_name[".".join(name.split(".")[:2])].add(path)
@@ -41,10 +42,10 @@ def test_modules_use_only_calls_that_the_platform_has(platform: str, known_missi
     lines = [f"import {', '.join(SYSTEM_MODULES)}", known_missing, *paths_by_name]
     listing = tmp_path / "listing.py"
     listing.write_text("\n".join(lines))
-    copy = tmp_path / "portability.py"  # Outside the package, so that mypy does not load tq/__init__.py.
-    copy.write_text((ROOT / PORTABILITY).read_text("utf-8"))
+    copy = shutil.copytree(ROOT / PORTABILITY, tmp_path / PORTABILITY).parent
+    (copy / "__init__.py").touch()  # The real file would make mypy load all of tq.
     errors = run_mypy(platform, Path("/dev/null"), listing, copy)
-    assert [error for error in errors if error[0].endswith(copy.name)] == []
+    assert [error for error in errors if not error[0].endswith(listing.name)] == []
     control, *missing = [lines[line - 1] for _path, line, _text in errors]
     assert control == known_missing
     violations = [f"{path}: {name}" for name in missing for path in paths_by_name[name] if runs_on(platform, path)]

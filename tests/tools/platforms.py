@@ -16,12 +16,12 @@ from tests.tools.release import ROOT, supported_pythons
 
 UNIX_ONLY = [
     "tq/bench/*",
-    "tq/broker/doctor.py", "tq/broker/run.py", "tq/broker/server/*",
+    "tq/broker/doctor.py", "tq/broker/process_signals.py", "tq/broker/run.py", "tq/broker/server/*",
     "tq/cli/provisioning/file_owner.py",
     "tq/contrib/celery_transport/main_process.py", "tq/contrib/celery_transport/task_runner.py",
     "tq/contrib/celery_transport/time_limits.py",
     "tq/devserver/*",
-    "tq/system.py",  # RealDisk and RealFile, which only brokers use
+    "tq/system/disk.py",
     "tq/worker/executors/child.py", "tq/worker/executors/forked_process.py", "tq/worker/executors/processes.py",
     "tq/worker/executors/process_group.py", "tq/worker/executors/shared_log_buffer.py", "tq/worker/lifecycle/init_process.py", "tq/worker/lifecycle/roster.py", "tq/worker/lifecycle/signals.py", "tq/worker/lifecycle/subprocess_guard.py", "tq/worker/lifecycle/sweeper.py",
     "tq/worker/process_state/*",  # applications import forks.py, but only workers install its hooks

@@ -62,7 +62,7 @@ def test_macos_reserve_occupies_disk_space(tmp_path: Path, monkeypatch: pytest.M
     disk = RealDisk(str(tmp_path))
     disk.lock()
     monkeypatch.setattr(sys, "platform", "darwin")
-    for size in (portability.ZEROS_CHUNK_BYTES + 1, 4_096):
+    for size in (portability.durability.ZEROS_CHUNK_BYTES + 1, 4_096):
         disk.reserve(size)
         assert disk.reserved_bytes == size <= (tmp_path / "lock").stat().st_blocks * 512
     disk.unlock()

@@ -1,7 +1,7 @@
 """The broker: connects the components of one node and routes events between them.
 
 ``Broker`` uses no sockets, no trio tasks and no clock other than the one that it is given, so the simulator runs the
-same object as production. The driver (``run.py``) calls it from a single thread:
+same object as production. The driver (``process.py``) calls it from a single thread:
 
 - ``before_turn``, then the Raft node's ``turn``, then ``on_committed``, whenever something may have changed
   (``raft/driver.py``).

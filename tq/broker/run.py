@@ -1,4 +1,4 @@
-"""The broker process: opens its files and sockets, runs its tasks, and shuts them down in reverse order.
+"""The broker's entry point: opens its files and sockets, runs its tasks, and shuts them down in reverse order.
 
 On SIGTERM or SIGINT, the broker sends GOAWAY, responds to the requests in flight, checkpoints the store and exits with
 code 0. A second signal skips the waiting, but not the checkpoint. A violated invariant, a failed sync or corrupt data
@@ -8,67 +8,37 @@ stops the broker immediately with a message and exit code 1, and nothing is ackn
 from __future__ import annotations
 
 import faulthandler
-import gc
-import os
 import signal
 import sys
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import ExitStack
-from functools import partial
 from socket import socket
 
 import structlog
 import trio
 
-from tq import limits, revision
-from tq.auth.permissions import ALL_QUEUES, Permission, QueueScope
-from tq.broker.authn.admin_key_file import AdminKeyFile
-from tq.broker.bootstrap_responder import BootstrapResponder
-from tq.broker.broker import Broker, send_nowhere
-from tq.broker.cluster_member import ELECTION_MS, new_node
-from tq.broker.core import periodic
-from tq.broker.core.address_book import AddressBook
-from tq.broker.core.background import ThreadRunner
-from tq.broker.core.principal import Principal
 from tq.broker.leader.disk_watch import DiskReserve
 from tq.broker.offline import rebuild
-from tq.broker.replica import damage_marker
+from tq.broker.process import BrokerProcess
+from tq.broker.process_signals import handle_sighup, handle_stop_signals
 from tq.broker.replica.entry_failure import EntryFailed
-from tq.broker.replica.snapshot_install import stage_pending_snapshot
-from tq.broker.server import addresses, health, listen
-from tq.broker.server.certificates import CertificateMonitor
+from tq.broker.server import addresses, health
 from tq.broker.server.config_warnings import config_warnings
 from tq.broker.server.connection_limits import ConnectionLimits, process_budget, raise_open_file_limit
 from tq.broker.server.peers import PeerNetwork
-from tq.broker.server.sd_notify import SystemdNotifier
-from tq.broker.server.tls import ClientTls
 from tq.broker.server.web_launcher import WebLauncher
-from tq.broker.stats.prometheus import render_metrics
 from tq.config import Config, read_secret
-from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
-from tq.model.enums import join_names
-from tq.model.status import ListenerStatus
+from tq.errors import ConfigError, StorageFailed, TqError
 from tq.observability import log_setup
-from tq.observability.metrics import Encoder
-from tq.raft import driver
-from tq.raft.log.damage_messages import describe_peer_conflict
 from tq.raft.log.recovery import has_journal
-from tq.raft.log.sync import AutoSync, new_sync
 from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
-from tq.raft.node import Node
 from tq.statemachine.format_version import UnsupportedFormat
-from tq.store.lmdb_store import LmdbStore
-from tq.store.store import STORE_DIRECTORY
 from tq.system import RealClock, RealDisk, RealRandom
-from tq.version import VERSION
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
-AsyncWait = Callable[[], Awaitable[object]]
 LAST_SIGNALS_S = 0.01
 STDERR_DESCRIPTOR = 2
-OBSTACLE_POLL_S = 0.5  # How often a waiting node checks for a new obstacle to log.
 
 
 def main(config: Config) -> int:
@@ -176,11 +146,11 @@ async def serve(config: Config) -> bool:
         )
         with trio.open_signal_receiver(*SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_handle_stop_signals, signals, process)
+                nursery.start_soon(handle_stop_signals, signals, process)
                 nursery.start_soon(process.systemd.run)
                 nursery.start_soon(process.certificates.run)
                 nursery.start_soon(web_launcher.serve)
-                nursery.start_soon(_handle_sighup, process)
+                nursery.start_soon(handle_sighup, process)
                 health_connections = health.HealthConnections(budget.health)
                 for listener in metrics:
                     nursery.start_soon(health.serve_health, listener, process.endpoints, health_connections)
@@ -194,301 +164,8 @@ async def serve(config: Config) -> bool:
                 nursery.cancel_scope.cancel()
             # Consume late signals, which trio would otherwise raise again.
             with trio.move_on_after(LAST_SIGNALS_S):
-                await _handle_stop_signals(signals, process)
+                await handle_stop_signals(signals, process)
         return was_removed and not process.stopping.is_set()
-
-
-class BrokerProcess:
-    """The state that lasts for the whole broker process, and its phases: waiting for the cluster, then serving."""
-
-    def __init__(
-        self, config: Config, disk: RealDisk, identity: Identity, peers: PeerNetwork | None, clients: list[socket], connection_limits: ConnectionLimits,
-        tls: ClientTls | None, clock: RealClock, random: RealRandom, web_launcher: WebLauncher,
-    ) -> None:  # fmt: skip
-        self.config = config
-        self.disk = disk
-        self.identity = identity
-        self.peers = peers
-        self.clients = clients  # The listening sockets for clients and workers.
-        self.connection_limits = connection_limits
-        self.tls = tls
-        self.clock = clock
-        self.random = random
-        self.web_launcher = web_launcher
-        self.admin_file = AdminKeyFile(config)
-        # Returns the source revision of this build of tq, which a background thread determines.
-        self.revision = revision.begin()
-        self.systemd = SystemdNotifier()
-        self.stopping = trio.Event()
-        self.is_stop_forced = False  # A second signal has arrived, so the shutdown does not wait.
-        self.is_plaintext_exposed = tls is None and addresses.is_exposed("node.listen", config.node.listen)
-        self.certificates = CertificateMonitor(config, tls, peers, clock)
-        self.endpoints = health.HealthEndpoints(_bootstrap_routes(identity), tls, self._visible_queues_without_broker)
-        self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
-
-    def listener_status(self) -> ListenerStatus:
-        """Return the part of the node's status and metrics that describes its listening sockets, and its source
-        revision.
-
-        ``is_overheard`` means that other machines can connect without TLS. ``certificate_ends_s`` has each
-        certificate's expiry time, and ``page`` is the web UI's URL.
-        """
-        warnings = self.certificates.warnings()
-        if self.is_plaintext_exposed:
-            warnings.append(addresses.PLAINTEXT_WARNING)
-        return {
-            "warnings": warnings,
-            "is_overheard": self.is_plaintext_exposed,
-            "certificate_ends_s": self.certificates.expiry_times_s,
-            "page": self.web_launcher.address,
-            "revision": self.revision(),
-        }
-
-    async def wait_for_cluster(self, peers: PeerNetwork) -> None:
-        """Wait until the cluster is formed or shutdown is requested. In the meantime, tell clients what is missing."""
-        if self.identity.is_formed:
-            return
-        async with trio.open_nursery() as nursery:
-            # A new node first waits for a while to hear from its peers, and only then agrees to form a new cluster.
-            nursery.start_soon(self._allow_new_cluster_after_delay)
-            await self._reject_clients_until(peers, peers.wait_until_formed, lambda: self.identity.bootstrap_obstacle)
-            nursery.cancel_scope.cancel()
-
-    async def _allow_new_cluster_after_delay(self) -> None:
-        """End the initial period in which a new node waits to hear from its peers before it forms a cluster."""
-        await trio.sleep(limits.BOOTSTRAP_WAIT_MS / 1000)
-        self.identity.end_bootstrap_delay()
-
-    def _describe_conflict(self, node: Node) -> str | None:
-        """Return an explanation if peers of this node belong to another cluster, in which case it must not serve.
-
-        Return None if there is no such conflict.
-        """
-        peers = self.identity.find_conflicting_peers(node.membership.members)
-        return describe_peer_conflict(self.config.node.id, peers) if peers else None
-
-    async def _wait_for_conflict(self, node: Node, *, exists: bool) -> None:
-        """Wait until some of this node's peers belong to another cluster, or, if ``exists`` is False, until none of
-        them does.
-        """
-        while (self._describe_conflict(node) is not None) != exists:
-            changed = trio.Event()
-            self.identity.on_conflict_change = changed.set
-            await changed.wait()
-
-    async def _log_obstacles(self, obstacle: Callable[[], str | None]) -> None:
-        """Poll ``obstacle`` for the reason why this node cannot serve, and log each new reason. Run until cancelled.
-
-        Nothing is logged while the node is waiting to be added to an existing cluster.
-        """
-        logged = None
-        while True:
-            await trio.sleep(OBSTACLE_POLL_S)
-            if not self.identity.is_waiting_to_join and (reason := obstacle()) not in (None, logged):
-                self._log.warning("this node cannot accept tasks", reason=reason)
-                logged = reason
-
-    async def _reject_clients_until(
-        self, peers: PeerNetwork, wait_until_resolved: AsyncWait, describe_obstacle: Callable[[], str | None]
-    ) -> None:
-        """Reject clients until ``wait_until_resolved`` returns or shutdown is requested, and tell them why.
-
-        The explanation lists the initial members that have not responded yet. ``describe_obstacle`` returns a further
-        problem that an operator must fix, or None.
-        """
-        responder = BootstrapResponder(
-            self.config,
-            self.clock,
-            lambda: self.identity.awaited_peers,
-            peers.statistics,
-            self.admin_file.keys,
-            self.revision,
-            lambda: self.identity.is_waiting_to_join,
-            lambda: peers.leader_address,
-            describe_obstacle,
-        )
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                listen.accept_clients, responder, self.clients, nursery, self.connection_limits, self.tls
-            )
-            nursery.start_soon(self._log_obstacles, describe_obstacle)
-            await _wait_for_either(wait_until_resolved, self.stopping.wait)
-            responder.close()
-            nursery.cancel_scope.cancel()
-
-    async def serve_as_member(self) -> bool:
-        """Serve as a member until shutdown is requested, or its peers turn out to belong to another cluster.
-
-        Returns True, without having served, if the node was removed from its cluster.
-        """
-        config = self.config
-        with ExitStack() as stack:
-            try:
-                damage_marker.check(self.disk)
-                store = LmdbStore.open(
-                    self.disk,
-                    STORE_DIRECTORY,
-                    self.clock,
-                    needs_copy_support=self.peers is not None,
-                    maps_free_space=True,
-                )
-            except DataDamaged:
-                if await _was_removed(self.peers):
-                    return True
-                raise
-            stack.callback(store.close)
-            # A crash may have interrupted the installation of a snapshot from the leader.
-            await _finish_installation(self.disk, store)
-            sync = new_sync(config.storage.sync, self.clock)
-            try:
-                node = new_node(
-                    config, self.identity, self.disk, self.clock, self.random, sync, store.checkpointed_index
-                )
-            except DataDamaged:
-                if await _was_removed(self.peers):
-                    return True
-                raise
-            stack.callback(node.close)
-            for repair in node.journal.repairs:
-                self._log.warning("repaired the Raft log at startup", repair=repair)
-            peer_ids = [id for id in node.membership.members if id != config.node.id]
-            if self.peers is None and peer_ids:
-                raise ConfigError(
-                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {join_names(peer_ids)}. List "
-                    "all members in cluster.peers, including this node, and set cluster.secret_file to the cluster's "
-                    "secret"
-                )
-            if self.peers is not None:
-                if await self._contact_peers(self.peers, node):
-                    return True
-                # Peers belong to another cluster, so reject clients until that ends. The caller then starts over.
-                if self._describe_conflict(node) is not None:
-                    resolved = partial(self._wait_for_conflict, node, exists=False)
-                    await self._reject_clients_until(self.peers, resolved, partial(self._describe_conflict, node))
-                    return False
-            broker = self._new_broker(store, node)
-            stack.callback(self._record_damage, store, broker)
-            if isinstance(sync, AutoSync):
-                sync.is_loop_idle = lambda: not (broker.connections or node.is_leader)
-            broker.status.listener_status = self.listener_status
-            broker.leadership.disk_watch.set_reserve(DiskReserve(self.disk))
-            if self.peers is not None:
-                self.peers.attach(node, broker)
-                stack.callback(self.peers.detach)
-            stack.callback(broker.replica.applier.close)
-            stack.callback(broker.replica.snapshots.close)
-            stack.callback(broker.authenticator.password_checker.close)
-            stack.callback(broker.replica.backups.close)
-            # Exclude the objects created so far from garbage collection, which shortens its pauses.
-            _freeze_garbage()
-            self._log_start(broker)
-            stack.callback(self._detach_broker)
-            self.endpoints.routes.update(_broker_routes(broker))
-            self.endpoints.visible_queues = lambda key: _visible_queues(broker.authenticator.authenticate_http(key))
-            async with trio.open_nursery() as nursery:
-                before_turn = self.systemd.watch(node, broker.before_turn)
-                nursery.start_soon(driver.run, node, before_turn, broker.on_committed, broker.on_role, broker.on_reads)
-                nursery.start_soon(_tick_loop, broker)
-                accepting = trio.CancelScope()
-                nursery.start_soon(_accept, accepting, broker, self.clients, nursery, self.connection_limits, self.tls)
-                wait_until_peers_conflict = partial(self._wait_for_conflict, node, exists=True)
-                await _wait_for_either(self.stopping.wait, wait_until_peers_conflict)
-                accepting.cancel()
-                self._log.info("broker stopping", connections=len(broker.connections))
-                await _shut_down(broker, lambda: self.is_stop_forced)
-                nursery.cancel_scope.cancel()
-            broker.replica.checkpoint()
-            self._log.info("broker stopped", applied=broker.applied_index)
-        return False
-
-    def _record_damage(self, store: LmdbStore, broker: Broker) -> None:
-        """Keep a corrupt node stopped until it is rebuilt, unless it has the only copy of the data."""
-        damage = broker.remote_nodes.comparison.damage or store.failure
-        if isinstance(damage, DataDamaged) and not broker.node.membership.is_only_voter:
-            damage_marker.store(self.disk, damage)
-
-    async def _contact_peers(self, peers: PeerNetwork, node: Node) -> bool:
-        """Contact the peers before this node starts serving, and return True if they report that it was removed.
-
-        If this node is the only voter in its own log, it may be running on a copy of its data from before the cluster
-        grew. It would then act as a second leader, so the peers are asked about that too (``check_alone``).
-
-        Raises:
-            DataDamaged: The peers report that this single voter's data is outdated.
-        """
-        address_book = AddressBook(self.config, node)
-        if await peers.was_removed(entry for entry in address_book.nodes if entry.id in address_book.peer_ids):
-            return True
-        if node.membership.is_only_voter:
-            await peers.check_alone()
-        elif self.identity.find_peers_to_check(node.membership.members):
-            # Many configured peers are not members. Wait to learn whether they belong to another cluster.
-            await peers.wait_for_first_attempts()
-        return False
-
-    def _log_start(self, broker: Broker) -> None:
-        """Log that the broker has started, and warn about unencrypted connections and unsafe file systems."""
-        config = self.config
-        self._log.info(
-            "broker started",
-            version=VERSION,
-            listen=config.node.listen,
-            connections_max=self.connection_limits.clients_max,
-            metrics=config.node.metrics_listen,
-            web_ui=self.web_launcher.description,
-            data=config.node.data_dir,
-            applied=broker.applied_index,
-        )
-        if self.is_plaintext_exposed:
-            self._log.warning(addresses.PLAINTEXT_WARNING)
-        if self.disk.durability_risk is not None:
-            self._log.warning(f"the data directory {self.disk.durability_risk}")
-
-    def _detach_broker(self) -> None:
-        """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped.
-
-        The health endpoints respond as they did during startup: the process is alive, but not ready.
-        """
-        self.systemd.unwatch()
-        self.endpoints.routes.clear()
-        self.endpoints.routes.update(_bootstrap_routes(self.identity))
-        # API keys can no longer be validated, so use the rule that denies access whenever they are required.
-        self.endpoints.visible_queues = self._visible_queues_without_broker
-
-    def _visible_queues_without_broker(self, _key: object) -> QueueScope | None:
-        """Return the queues that an HTTP caller may see before the broker is running. None denies access.
-
-        API keys cannot be validated yet, so access is denied whenever they are required.
-        """
-        return None if self.config.requires_api_keys else ALL_QUEUES
-
-    def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
-        """Create the broker for this store and Raft node. ``peers`` is None on a single node, which has no cluster
-        secret and sends no messages to other nodes.
-        """
-        cluster_id = self.identity.cluster_id
-        assert cluster_id is not None
-        send = send_nowhere if self.peers is None else self.peers.table.send
-        return Broker(
-            self.config, store, node, self.disk, self.clock, self.random, cluster_id, send, new_background=ThreadRunner,
-            admin_keys=self.admin_file.keys, secrets=() if self.peers is None else self.peers.secrets,
-        )  # fmt: skip
-
-
-async def _was_removed(peers: PeerNetwork | None) -> bool:
-    """Ask the configured peers whether this node was removed, in which case its corrupt data no longer matters."""
-    return peers is not None and await peers.was_removed(logged_members=[])
-
-
-async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
-    """Finish installing a received snapshot, if a crash interrupted that.
-
-    The slow parts run on a thread, so that health checks still pass.
-    """
-    intake = await trio.to_thread.run_sync(stage_pending_snapshot, disk, store)
-    if intake is not None:
-        await trio.to_thread.run_sync(intake.install)
-        await trio.to_thread.run_sync(store.adopt(intake))
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
@@ -508,171 +185,9 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
     return disk
 
 
-async def _tick_loop(broker: Broker) -> None:
-    """Run the broker's periodic work (``broker.tick``) every ``TICK_MS``, and less often while the broker is idle.
-
-    If work arrives during a long idle wait, the broker ends that wait by calling ``request_tick``. The next tick then
-    follows ``TICK_MS`` later.
-    """
-    while True:
-        wait_ms = broker.tick_delay_ms()
-        if wait_ms > periodic.TICK_MS:
-            tick_requested = trio.Event()
-            broker.request_tick = tick_requested.set
-            with trio.move_on_after(wait_ms / 1000):
-                await tick_requested.wait()
-        if wait_ms <= periodic.TICK_MS or tick_requested.is_set():
-            await _sleep_until_tick(broker)
-        broker.tick()
-
-
-async def _sleep_until_tick(broker: Broker) -> None:
-    """Sleep for ``TICK_MS``, the interval between two runs of the broker's periodic work.
-
-    A fast rate limit can allow another task to start sooner than that. The sleep is interrupted at each such time, to
-    unblock the waiting tasks.
-    """
-    remaining_ms: float = periodic.TICK_MS
-    while (wait_ms := broker.rate_limit_delay_ms()) < remaining_ms:
-        await trio.sleep(wait_ms / 1000)
-        broker.advance_rate_limits()
-        remaining_ms -= wait_ms
-    await trio.sleep(remaining_ms / 1000)
-
-
-async def _accept(
-    scope: trio.CancelScope,
-    broker: Broker,
-    listeners: list[socket],
-    nursery: trio.Nursery,
-    connection_limits: ConnectionLimits,
-    tls: ClientTls | None,
-) -> None:
-    """Accept client connections until ``scope`` is cancelled. Open connections keep running in ``nursery``."""
-    with scope:
-        await listen.accept_clients(broker, listeners, nursery, connection_limits, tls)
-
-
-async def _handle_stop_signals(signals: AsyncIterator[int], process: BrokerProcess) -> None:
-    """Request a graceful shutdown on the first signal. On a later one, force it to end without waiting for requests."""
-    async for _signal in signals:
-        process.is_stop_forced = process.stopping.is_set()
-        process.stopping.set()
-
-
-async def _handle_sighup(process: BrokerProcess) -> None:
-    """Reload the TLS certificates on each SIGHUP, and also request a shutdown if the signal means that the terminal was
-    closed.
-
-    A process that was started by ``nohup``, or without a terminal, never stops on SIGHUP.
-    """
-    stops_with_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_terminal()
-    with trio.open_signal_receiver(signal.SIGHUP) as signals:
-        async for _signal in signals:
-            if stops_with_terminal and not _has_terminal():
-                process.stopping.set()
-            await process.certificates.reload_if_changed()
-
-
-def _has_terminal() -> bool:
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
-    except OSError:
-        return False
-    return True
-
-
-async def _wait_for_either(first: AsyncWait, second: AsyncWait) -> None:
-    """Run both functions until one of them returns."""
-
-    async def run(wait: AsyncWait) -> None:
-        await wait()
-        nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(run, first)
-        nursery.start_soon(run, second)
-
-
-async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
-    """Shut the broker down gracefully: transfer leadership, reject new requests, and wait until no request is in
-    flight.
-
-    The transfer may take one election timeout, and the requests may take ``GRACEFUL_STOP_MS``. Both waits end early
-    when ``is_forced`` returns True, which it does after a second stop signal.
-    """
-    if broker.leadership.transfer.try_start("this broker is stopping"):
-        _shortest_election_ms, longest_election_ms = ELECTION_MS[broker.config.cluster.profile]
-        with trio.move_on_after(longest_election_ms / 1000):
-            # Wait for the new leader, so that GOAWAY can name it. If no peer is reachable, there cannot be one.
-            while (
-                broker.router.reachable and broker.node.leader_id in (None, broker.config.node.id) and not is_forced()
-            ):
-                await trio.sleep(0.005)
-    broker.stop()
-    with trio.move_on_after(limits.GRACEFUL_STOP_MS / 1000):
-        previous_count = -1
-        # Requests may still be arriving, so wait until the broker is idle and has received none since the last check.
-        while not is_forced() and not (broker.is_idle and previous_count == broker.request_count):
-            previous_count = broker.request_count
-            await trio.sleep(0.01)
-
-
 def _flatten_errors(group: BaseExceptionGroup[Exception]) -> list[Exception]:
     """Return the individual errors in a nested exception group."""
     errors: list[Exception] = []
     for error in group.exceptions:
         errors.extend(_flatten_errors(error) if isinstance(error, BaseExceptionGroup) else [error])
     return errors
-
-
-def _freeze_garbage() -> None:
-    """Shorten the garbage collector's pauses after startup.
-
-    All current objects live as long as the process, so they are excluded from future collections. The raised thresholds
-    make collections less frequent.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
-
-
-def _visible_queues(principal: Principal) -> QueueScope | None:
-    """Return the queues that a principal may read from ``/metrics``, or None if it lacks the read permission."""
-    return principal.queues if principal.permissions & Permission.READ else None
-
-
-def _bootstrap_routes(identity: Identity) -> health.Routes:
-    """Return the health routes of a node that has no broker yet: it is live, but not ready.
-
-    The readiness response lists the cluster's initial members that this node is still waiting for.
-    """
-    return {
-        "/health/live": lambda _request: health.json_response(200, {"live": True}),
-        "/health/ready": lambda _request: health.json_response(
-            503, {"ready": False, "waits_for": identity.awaited_peers}
-        ),
-    }
-
-
-def _broker_routes(broker: Broker) -> health.Routes:
-    """Return the HTTP handlers for ``/metrics`` and the liveness and readiness probes of a running broker."""
-
-    def metrics(request: health.HttpRequest) -> Generator[None, None, health.HttpResponse]:
-        encoder = Encoder(request.accept)
-        # Rendering yields between chunks, so that other clients are served. ``request.visible`` has the queues that the
-        # caller may see.
-        body = yield from render_metrics(encoder, broker.statistics, broker.status, broker.leadership, request.visible)
-        return 200, encoder.content_type, body
-
-    def ready(_request: health.HttpRequest) -> health.HttpResponse:
-        status = 200 if broker.is_ready else 503
-        return health.json_response(
-            status, {"ready": status == 200, "role": broker.node.role.name.lower(), "leader": broker.node.leader_id}
-        )
-
-    return {
-        "/metrics": metrics,
-        "/health/live": lambda _request: health.json_response(200, {"live": True}),
-        "/health/ready": ready,
-    }

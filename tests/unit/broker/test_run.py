@@ -23,9 +23,11 @@ from tests.unit.broker.server.http_client import exchange, get
 from tests.unit.broker.server.listener import Client, free_port
 from tq import config, system
 from tq.auth import api_keys
-from tq.broker import run
+from tq.broker import process_signals, run
 from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
+from tq.broker.process import BrokerProcess
 from tq.broker.run import serve
+from tq.broker.server.ticks import tick_loop
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
 from tq.raft.log.recovery import open_journal
@@ -119,7 +121,7 @@ async def test_sigterm_sends_goaway_and_responses(settings):
 
 async def test_sighup_stops_only_after_the_terminal_closed(settings, monkeypatch, request):
     terminal = [True]
-    monkeypatch.setattr(run, "_has_terminal", lambda: terminal[0])
+    monkeypatch.setattr(process_signals, "_has_terminal", lambda: terminal[0])
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup makes the process ignore it.
     request.addfinalizer(lambda: signal.signal(signal.SIGHUP, before))
     with trio.fail_after(30):
@@ -293,7 +295,7 @@ async def test_idle_tick_is_slow_and_activity_speeds_it_up(autojump_clock, nurse
         rate_limit_delay_ms=lambda: TICK_MS,
     )  # fmt: skip
     started_s = trio.current_time()
-    nursery.start_soon(run._tick_loop, broker)
+    nursery.start_soon(tick_loop, broker)
     await trio.sleep(0.6)
     assert ticks == pytest.approx([started_s + 0.25, started_s + 0.5])
     broker.request_tick()
@@ -318,7 +320,7 @@ async def test_rate_limits_advance_between_ticks(
         advance_rate_limits=lambda: seen.append("limits"),
         tick=lambda: seen.append("tick"),
     )
-    nursery.start_soon(run._tick_loop, broker)
+    nursery.start_soon(tick_loop, broker)
     await trio.sleep(1.5 * TICK_MS / 1000)
     nursery.cancel_scope.cancel()
     assert seen[: times + 1] == ["limits"] * times + ["tick"]
@@ -341,4 +343,4 @@ async def test_removed_node_reports_removal_instead_of_log_corruption(
         identity=SimpleNamespace(initial_members={}, is_joiner=False), peers=SimpleNamespace(was_removed=was_removed),
     )  # fmt: skip
     with nullcontext() if is_removed else pytest.raises(DataDamaged, match="term and vote"):
-        assert await run.BrokerProcess.serve_as_member(process)
+        assert await BrokerProcess.serve_as_member(process)

@@ -1,157 +1,14 @@
-"""Interfaces for the clock, randomness and the disk, and their real implementations.
-
-All other code receives these objects as arguments. The simulator (``tq/sim``) implements the same interfaces, so it
-tests the code that runs in production.
-
-Sockets are not covered here. Drivers such as ``broker/server/listen.py`` and ``client/io/sync_driver.py`` open them
-with trio or the standard library, and objects without I/O decide what is sent.
-"""
-# ruff: noqa: TID251 - only this module may call the banned functions
+"""A data directory and its files on a real file system."""
 
 from __future__ import annotations
 
 import errno
 import os
-import random
-import re
-import time
-from typing import Protocol
 
 from tq import portability
+from tq.system.mounts import find_durability_risk, find_file_system, is_remote, read_mounts
 
 LOCK_NAME = "lock"
-MOUNTS = "/proc/self/mountinfo"  # Linux only.
-NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "9p"})
-MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
-UNSAFE_MOUNT_OPTIONS = {
-    **dict.fromkeys(
-        # overlayfs, f2fs and bcachefs
-        ("volatile", "fsync=volatile", "checkpoint=disable", "journal_flush_disabled", "nochanges"),
-        "ignores syncs",
-    ),
-    **dict.fromkeys(
-        # ext4, btrfs, f2fs, older XFS and others
-        ("nobarrier", "barrier=0", "barrier=none", "fsync_mode=nobarrier"),
-        "leaves synced data in the drive's cache",
-    ),
-    # ext4
-    **dict.fromkeys(("noload", "norecovery"), "turns off the file system's journal"),
-    "data=writeback": "can leave old data in files that were being extended",
-}
-"""The mount options with which a power loss can destroy synced data, each with its effect."""
-
-
-class Clock(Protocol):
-    """A source of time. Monotonic time never decreases and is local to a process. ``wall_ms`` is Unix time."""
-
-    def monotonic_ms(self) -> int: ...
-    def monotonic_s(self) -> float: ...
-    def wall_ms(self) -> int: ...
-
-
-class Random(Protocol):
-    """A source of randomness."""
-
-    def bytes(self, count: int) -> bytes: ...
-    def below(self, bound: int) -> int:
-        """Return an integer in ``[0, bound)``."""
-        ...
-
-
-class File(Protocol):
-    """An open file. Methods raise OSError like a real file, and no write is durable before ``sync``."""
-
-    path: str
-
-    def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end. After an error, any part of it may have been written."""
-        ...
-
-    def write(self, offset: int, data: bytes) -> None:
-        """Overwrite the bytes at ``offset`` with ``data``. Only bytes beyond the end need free disk space."""
-        ...
-
-    def read(self, offset: int, count: int) -> bytes:
-        """Read ``count`` bytes from ``offset``, or fewer at the end of the file."""
-        ...
-
-    def size(self) -> int: ...
-    def truncate(self, size: int) -> None:
-        """Shorten the file, or extend it with zeros."""
-        ...
-
-    def sync(self) -> None:
-        """Make the content and size durable. It must not be retried after an error."""
-        ...
-
-    def close(self) -> None: ...
-
-
-class Disk(Protocol):
-    """The files in one data directory. Paths are relative to the directory and use ``/``."""
-
-    def open(self, path: str, *, create: bool = False) -> File:
-        """Open a file for reading and writing.
-
-        With ``create``, the file must not exist yet. Its name is durable after ``sync_directory``.
-        """
-        ...
-
-    def list(self, path: str = "") -> list[str]:
-        """Return the sorted names in a directory, or an empty list if it does not exist."""
-        ...
-
-    def exists(self, path: str) -> bool: ...
-    def make_directory(self, path: str) -> None:
-        """Create a directory unless it exists. It is durable after ``sync_directory`` of its parent."""
-        ...
-
-    def rename(self, old: str, new: str) -> None:
-        """Rename a file, replacing ``new``. The change is durable after ``sync_directory`` of its directory."""
-        ...
-
-    def remove(self, path: str) -> None:
-        """Remove a file, or an empty directory."""
-        ...
-
-    def sync_directory(self, path: str = "") -> None: ...
-    def free_bytes(self) -> int: ...
-    def lock(self) -> None:
-        """Lock the data directory until this process exits. Raises OSError if another process holds the lock."""
-        ...
-
-    def unlock(self) -> None:
-        """Release the lock before the process exits."""
-        ...
-
-
-class RealClock:
-    def monotonic_ms(self) -> int:
-        return time.monotonic_ns() // 1_000_000
-
-    def monotonic_s(self) -> float:
-        return time.monotonic()
-
-    def wall_ms(self) -> int:
-        return time.time_ns() // 1_000_000
-
-
-def thread_cpu_s() -> float:
-    """Return the CPU time that this thread has used, in seconds."""
-    return time.thread_time()
-
-
-class RealRandom:
-    """The kernel's random number generator, used for IDs, secrets and jitter."""
-
-    def __init__(self) -> None:
-        self._system = random.SystemRandom()
-
-    def bytes(self, count: int) -> bytes:
-        return os.urandom(count)
-
-    def below(self, bound: int) -> int:
-        return self._system.randrange(bound)
 
 
 class RealFile:
@@ -233,7 +90,7 @@ class RealDisk:
         self.root = os.path.abspath(root)
         self._lock_descriptor = -1
         _make_with_parents(self.root)
-        mounts, real_root = _read_mounts(), os.path.realpath(self.root)
+        mounts, real_root = read_mounts(), os.path.realpath(self.root)
         self.file_system = find_file_system(mounts, real_root)
         self.is_remote = is_remote(mounts, real_root)
         self.durability_risk = find_durability_risk(mounts, real_root)
@@ -337,61 +194,6 @@ class RealDisk:
             except OSError:
                 os.ftruncate(self._lock_descriptor, 0)
                 raise
-
-
-def _read_mounts() -> str:
-    try:
-        with os.fdopen(os.open(MOUNTS, os.O_RDONLY), encoding="utf-8", errors="surrogateescape") as file:
-            return file.read()
-    except OSError:
-        return ""  # The system is not Linux.
-
-
-def is_remote(mounts: str, real_path: str) -> bool:
-    """Return whether the path is on a network or FUSE file system, according to the mount table ``mounts``."""
-    kind = find_file_system(mounts, real_path) or ""
-    if kind == "9p" and find_file_system(mounts, "/") == "9p":
-        return False  # The gVisor sandbox presents its local disk as 9p.
-    return kind in NETWORK_FILE_SYSTEMS or kind.startswith("fuse.")
-
-
-def find_durability_risk(mounts: str, real_path: str) -> str | None:
-    """Return why the file system that contains the path can lose synced data and how to fix that, or else None."""
-    kind, options = _find_mount(mounts, real_path)
-    if is_remote(mounts, real_path):
-        return f"is on a network file system ({kind}), so accepted tasks may be lost. Move it to a local disk"
-    if kind in MEMORY_FILE_SYSTEMS:
-        return f"is in memory ({kind}) and is lost when the machine restarts. Move it to a disk"
-    for option in options:
-        if option in UNSAFE_MOUNT_OPTIONS:
-            return (
-                f"is on a file system ({kind}) that is mounted with `{option}`, which {UNSAFE_MOUNT_OPTIONS[option]}. A "
-                "power loss can lose accepted tasks or corrupt the node. Remove that option, or use another disk"
-            )
-    return None
-
-
-def find_file_system(mounts: str, real_path: str) -> str | None:
-    """Return the type of the file system that contains the path, or None if it is unknown."""
-    return _find_mount(mounts, real_path)[0]
-
-
-def _find_mount(mounts: str, real_path: str) -> tuple[str | None, list[str]]:
-    """Return the type and options of the file system that contains the path. ``mounts`` has the mountinfo format of
-    proc(5).
-
-    The longest mount point that contains the path wins. The fifth field of a line is the mount point, in which special
-    characters are octal escapes. The type, the source and the options follow the " - " separator.
-    """
-    file_system, options, longest = None, "", 0
-    for line in mounts.splitlines():
-        mount, _, rest = line.partition(" - ")
-        mount_point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), mount.split(" ")[4]).rstrip("/")
-        # A later mount on the same point hides the earlier one, so an equal length wins too.
-        if len(mount_point) >= longest and (real_path + "/").startswith(mount_point + "/"):
-            file_system, *_source, options = rest.split(" ")
-            longest = len(mount_point)
-    return file_system, options.split(",")
 
 
 def _make_with_parents(real_path: str) -> None:

@@ -1,0 +1,64 @@
+"""Syncs files and allocates disk space."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from typing import Final
+
+if sys.platform != "win32":
+    import fcntl
+
+
+ZEROS_CHUNK_BYTES: Final = 1 << 20
+FULL_SYNC_UNSUPPORTED_ERRNOS: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make a file's content and size survive a power loss. Raises OSError.
+
+    Do not retry after an error. The kernel may have discarded the unwritten data, so a second call could succeed
+    although the data is lost.
+    """
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def sync_file(descriptor: int) -> None:
+    """Make a file's content and all its metadata survive a power loss. Raises OSError.
+
+    On macOS, ``fsync`` leaves the data in the drive's volatile cache, and only ``F_FULLFSYNC`` flushes that cache. Some
+    network file systems do not implement it, so ``fsync`` is the best that they offer.
+    """
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in FULL_SYNC_UNSUPPORTED_ERRNOS:
+                raise
+            os.fsync(descriptor)
+    else:
+        os.fsync(descriptor)
+
+
+def sync_directory(path: str) -> None:
+    """Make the names in a directory survive a power loss. This does nothing on Windows, which has no such call."""
+    if sys.platform != "win32":
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def allocate(descriptor: int, count: int) -> None:
+    """Extend an empty file to ``count`` bytes that occupy disk space. Raises OSError, possibly after extending it."""
+    if sys.platform == "linux":
+        os.posix_fallocate(descriptor, 0, count)
+    else:
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        while count > 0:
+            count -= os.write(descriptor, bytes(min(count, ZEROS_CHUNK_BYTES)))

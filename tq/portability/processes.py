@@ -1,0 +1,129 @@
+"""Forks, process groups and process resources."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from tq.portability.platforms import IS_LINUX, IS_MACOS, IS_WINDOWS, require_unix
+
+if sys.platform != "win32":
+    import fcntl
+    import termios
+
+
+HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = () if IS_WINDOWS else (vars(signal)["SIGHUP"],)
+"""The signal that a process receives when its terminal closes. Windows has none."""
+PR_SET_PDEATHSIG: Final = 1
+
+
+def call_in_forked_child(function: Callable[[], object]) -> None:
+    """Call ``function`` in the child after every fork. This does nothing on Windows, which cannot fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=function)
+
+
+def call_before_fork(function: Callable[[], None]) -> None:
+    """Call ``function`` in the parent before every fork. Windows has no forks."""
+    if sys.platform != "win32":
+        os.register_at_fork(before=function)
+
+
+def kill_when_parent_dies() -> None:
+    """Ask the kernel to kill this process when its parent dies. Only Linux can."""
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+
+
+def leave_terminal() -> None:
+    """Detach this process and its future subprocesses from their controlling terminal, if they have one.
+
+    Descriptors that refer to the terminal stay usable. Only Linux can do this without starting a new session.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # It fails if there is no terminal.
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)
+
+
+def kill_process_group(leader_pid: int) -> None:
+    """Kill all processes in a process group, if any are left. This needs Unix."""
+    if sys.platform != "win32":
+        try:
+            os.killpg(leader_pid, signal.SIGKILL)
+        except ProcessLookupError:
+            pass
+        except PermissionError:
+            if not IS_MACOS:  # macOS reports this error for a group in which only zombies are left.
+                raise
+    else:
+        require_unix("killing a process group")
+
+
+def kill_session(leader_pid: int) -> None:
+    """Kill all processes in a session, including those in other process groups. This needs Unix."""
+    kill_process_group(leader_pid)
+    if sys.platform != "win32":
+        for pid in _list_pids():
+            with suppress(ProcessLookupError, PermissionError):  # The process has exited, or is another user's.
+                if pid and os.getsid(pid) == leader_pid:
+                    os.killpg(os.getpgid(pid), signal.SIGKILL)
+
+
+def _list_pids() -> list[int]:
+    if IS_LINUX:
+        return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+    import psutil
+
+    return psutil.pids()
+
+
+def has_child_exited(pid: int) -> bool:
+    """Return whether a child process has exited, without collecting its exit status."""
+    if sys.platform == "linux":
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    else:  # Python has no os.waitid on macOS before 3.13.
+        import psutil
+
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+
+def usable_cpu_count() -> int:
+    """Return the number of CPUs that this process may run on."""
+    if sys.platform == "linux":
+        return len(os.sched_getaffinity(0))
+    else:
+        return os.cpu_count() or 1
+
+
+def has_realtime_priority() -> bool:
+    """Return whether this process runs under a real-time scheduling policy of Linux."""
+    if sys.platform == "linux":
+        return os.sched_getscheduler(0) in (os.SCHED_RR, os.SCHED_FIFO)
+    else:
+        return False
+
+
+def read_proc_fields(path: str) -> dict[str, str]:
+    """Return the ``name: value`` lines of a file under Linux's /proc, or no fields on other systems. Raises OSError."""
+    if not IS_LINUX:
+        return {}
+    with open(f"/proc/{path}", encoding="utf-8", errors="replace") as file:
+        return {name.strip(): value.strip() for name, _, value in (line.partition(":") for line in file)}
+
+
+def has_address_space(size: int) -> bool:
+    """Return whether this process can map another ``size`` bytes. The test uses no memory, and needs Unix."""
+    if sys.platform != "win32":
+        with suppress(OSError, OverflowError), mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
+            return True
+    return False
