@@ -30,12 +30,13 @@ import os
 import select
 from heapq import heappushpop
 
+import attrs
+
 from tq import portability
 from tq.client.calls import Call
 from tq.client.io.stream import READ_BYTES
 from tq.client.requests import parse_single_reply
 from tq.protocol.peer import to_request_id
-from tq.util.records import frozen
 
 READ_EVENTS = portability.POLLIN | portability.POLLHUP | portability.POLLERR
 FAST_PATH_IDLE_MS = 100  # The I/O thread takes over after this long without a call or a reply.
@@ -60,7 +61,7 @@ class RoundTrip:
         self.successors: list[RoundTrip | None] = []
 
 
-@frozen
+@attrs.frozen
 class UnfinishedCall:
     """The progress of a call that its caller started directly on the socket, and that the I/O thread must finish.
 
