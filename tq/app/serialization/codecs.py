@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
+from types import GenericAlias, UnionType
 from typing import Any, Final, NamedTuple, Protocol
 
 from tq.app.serialization.converters import Converter
@@ -23,6 +24,7 @@ JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
 RESULT: Final = "the result"  # The name of a return value in messages and in `detail["field"]`.
 LOCATION_CHARS_MAX: Final = 100  # Longer locations are truncated in error messages.
+CACHED_HINTS_MAX: Final = 2_048  # An application can create types and steps at run time.
 
 
 class Codec(Protocol):
@@ -94,7 +96,7 @@ class JsonCodec:
 
     def __init__(self) -> None:
         self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
-        self._result_converters: dict[int, tuple[Any, Converter]] = {}  # (hint, converter), by the hint's `id`.
+        self._result_converters: dict[Hashable, tuple[Any, Converter]] = {}  # (hint, converter), by `_cache_key`.
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -226,17 +228,38 @@ class JsonCodec:
 
         A function always passes the same ``hints`` object, so the cache is stored under that object's ``id``.
         """
+        _clear_if_full(self._argument_caches)
         cache = self._argument_caches[id(hints)] = _ArgumentCache(
             hints, is_raw_bytes=_is_raw_bytes(hints), converters={}
         )
         return cache
 
     def _result_converter(self, hint: Any) -> Converter:
-        """Return the cached converter for a result type. The cache holds the hint, so that its ``id`` stays unique."""
-        cached = self._result_converters.get(id(hint))
+        """Return the cached converter for a result type. The cache holds the hint, so that its key stays unique."""
+        key = _cache_key(hint)
+        cached = self._result_converters.get(key)
         if cached is None:
-            cached = self._result_converters[id(hint)] = (hint, build_converter(hint))
+            _clear_if_full(self._result_converters)
+            cached = self._result_converters[key] = (hint, build_converter(hint))
         return cached[1]
+
+
+def _cache_key(hint: Any) -> Hashable:
+    """Identify a hint by its parts, because each evaluation of ``list[A]`` or ``A | B`` creates a new object.
+
+    The hint itself cannot be the key. It may be unhashable, and ``A | B`` equals ``B | A`` but decodes differently.
+    """
+    if type(hint) is UnionType:
+        return (UnionType, *map(_cache_key, hint.__args__))
+    if type(hint) is GenericAlias and hint.__origin__ is list:
+        return (list, *map(_cache_key, hint.__args__))
+    return id(hint)
+
+
+def _clear_if_full(cache: dict[Any, Any]) -> None:
+    """Make space in a cache. Unlike the eviction of one item, this needs no lock."""
+    if len(cache) >= CACHED_HINTS_MAX:
+        cache.clear()
 
 
 # ---- JSON --------------------------------------------------------------------------------------------

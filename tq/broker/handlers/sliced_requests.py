@@ -8,6 +8,7 @@ responses and repeats nothing.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -23,27 +24,34 @@ ProposeSlice = Callable[[bytes, list[bytes], Callable[[object, int], None]], Non
 
 def propose_in_slices(propose: ProposeSlice, operation: bytes, ids: list[bytes], done: ResultCallback) -> None:
     """Propose a command for ``ids`` in as many entries as it needs, and pass the combined result to ``done``."""
-    items: list[Any] = [None] * len(ids)
+    _SlicedRequest(propose, ids, done).start(operation, list(range(len(ids))), 1)
 
-    def start(operation: bytes, positions: list[int], number: int) -> None:
-        def on_applied(result: Any, index: int) -> None:
-            if isinstance(result, TqError):
-                done(result, index)
-                return
-            for position, item in zip(positions, result, strict=True):
-                items[position] = item
-            skipped = [position for position in positions if _was_skipped(items[position])]
-            if not skipped or number == SLICES_MAX:
-                done(items, index)
-                return
-            try:
-                start(blake2b(operation, digest_size=limits.ID_BYTES).digest(), skipped, number + 1)
-            except TqError:  # The leader is overloaded. The skipped tasks' errors tell the caller to send them again.
-                done(items, index)
 
-        propose(operation, [ids[position] for position in positions], on_applied)
+class _SlicedRequest:
+    def __init__(self, propose: ProposeSlice, ids: list[bytes], done: ResultCallback) -> None:
+        self._propose = propose
+        self._ids = ids
+        self._done = done
+        self._items: list[Any] = [None] * len(ids)
 
-    start(operation, list(range(len(ids))), 1)
+    def start(self, operation: bytes, positions: list[int], number: int) -> None:
+        ids = [self._ids[position] for position in positions]
+        self._propose(operation, ids, partial(self._on_applied, operation, positions, number))
+
+    def _on_applied(self, operation: bytes, positions: list[int], number: int, result: Any, index: int) -> None:
+        if isinstance(result, TqError):
+            self._done(result, index)
+            return
+        for position, item in zip(positions, result, strict=True):
+            self._items[position] = item
+        skipped = [position for position in positions if _was_skipped(self._items[position])]
+        if not skipped or number == SLICES_MAX:
+            self._done(self._items, index)
+            return
+        try:
+            self.start(blake2b(operation, digest_size=limits.ID_BYTES).digest(), skipped, number + 1)
+        except TqError:  # The leader is overloaded. The skipped tasks' errors tell the caller to send them again.
+            self._done(self._items, index)
 
 
 def _was_skipped(item: list[Any]) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import attrs
@@ -23,7 +24,7 @@ from tq.broker.authz.queue_filter import (
     merge_hidden,
     redact_outcomes,
 )
-from tq.broker.core.deferred_replies import join_results, make_responder, run_or_send_error
+from tq.broker.core.deferred_replies import ResultCallback, join_results, make_responder
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
 from tq.broker.core.requester import Requester
@@ -90,25 +91,26 @@ class WorkerHandlers:
         is_open = message.session in self._leadership.leases.sessions
         declarations = _list_declarations(requester, message, self._replica.machine, is_open=is_open)
 
-        def declare_next(result: object, index: int) -> None:
-            """Propose the declarations only after the session has opened, because it may belong to another API key."""
-            if isinstance(result, TqError) or not declarations:
-                respond(result, index)
-                return
-            command = declarations.pop(0)
-            operations, size = max(1, len(command.declarations)), len(encode(command))
-            run_or_send_error(
-                requester, message.rid, lambda: self._leadership.propose(command, operations, size, declare_next)
-            )
-
         fields, key_id = (message.session, message.name, types, queues), requester.principal.key
         self._leadership.propose(
             commands.SessionOpen(*fields) if key_id is None else commands.KeySessionOpen(*fields, key_id),
             operations=1,
             # This estimates the command's size in bytes, with 64 for its other fields.
             size=64 + text_bytes(types) + text_bytes(queues),
-            done=declare_next,
+            done=partial(self._declare_next, declarations, respond),
         )
+
+    def _declare_next(self, remaining: list[_Declaration], respond: ResultCallback, result: object, index: int) -> None:
+        """Propose the declarations only after the session has opened, because it may belong to another API key."""
+        if isinstance(result, TqError) or not remaining:
+            respond(result, index)
+            return
+        command = remaining.pop(0)
+        operations, size = max(1, len(command.declarations)), len(encode(command))
+        try:
+            self._leadership.propose(command, operations, size, partial(self._declare_next, remaining, respond))
+        except TqError as error:
+            respond(error)
 
     def _mark_new_version(self, worker: WorkerSession) -> None:
         """Add a marker to the history charts if no other worker has this worker's tq version and application version.
@@ -179,26 +181,23 @@ class WorkerHandlers:
             if (target == worker.name or session_id == session.hex())
             and not permitted_queues.find_hidden(worker.queues)
         ]
-        remaining = list(sessions)
+        respond = make_responder(requester, rid, lambda _result, index: m.DrainWorkerReply(rid, index, sessions))
+        self._drain_next(requester, list(sessions), respond, None, 0)
 
-        def drain_next(result: object = None, index: int = 0) -> None:
-            """Drain the sessions one after another, so that the request gets one response."""
-            # NotFound means that the session has already ended.
-            if isinstance(result, TqError) and not isinstance(result, NotFound):
-                requester.send_error(rid, result)
-            elif remaining:
-                command = commands.SessionDrain(remaining.pop())
-                run_or_send_error(
-                    requester,
-                    rid,
-                    lambda: self._auditor.propose(
-                        requester, command, operations=1, size=SESSION_COMMAND_BYTES, done=drain_next
-                    ),
-                )
-            else:
-                requester.send(m.DrainWorkerReply(rid, index, sessions))
-
-        drain_next()
+    def _drain_next(
+        self, requester: Requester, remaining: list[bytes], respond: ResultCallback, result: object, index: int
+    ) -> None:
+        """Drain the sessions one after another, so that the request gets one response."""
+        if isinstance(result, NotFound):  # The session has already ended.
+            result = None
+        if isinstance(result, TqError) or not remaining:
+            respond(result, index)
+            return
+        command, done = commands.SessionDrain(remaining.pop()), partial(self._drain_next, requester, remaining, respond)
+        try:
+            self._auditor.propose(requester, command, operations=1, size=SESSION_COMMAND_BYTES, done=done)
+        except TqError as error:
+            respond(error)
 
     # ---- tasks -------------------------------------------------------------------------------------
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import weakref
+from dataclasses import make_dataclass
 from decimal import Decimal
 from typing import Any
 
 import pytest
 
 from tests.unit.app.shapes import ORDER, ROUND_TRIPS, Item, Order
-from tq.app.serialization.codecs import BYTES, JSON, Hints, JsonCodec
+from tq.app.serialization.codecs import BYTES, CACHED_HINTS_MAX, JSON, Hints, JsonCodec
 from tq.errors import InvalidRequest
 
 CODEC = JsonCodec()
@@ -127,3 +130,32 @@ def test_check_rejects_unserializable_types() -> None:
     CODEC.check(Order, "x")
     with pytest.raises(InvalidRequest, match="argument 'x': the type type cannot be serialized"):
         CODEC.check(type, "argument 'x'")
+
+
+def test_hint_that_is_built_for_each_call_is_not_retained() -> None:
+    codec = JsonCodec()
+    codec.encode([ORDER], list[Order | None])
+    hint = list[Order | None]
+    codec.encode([ORDER], hint)
+    reference = weakref.ref(hint)
+    del hint
+    assert reference() is None
+
+
+def test_equal_unions_keep_their_own_order() -> None:
+    codec = JsonCodec()
+    assert codec.decode(b"[[1]]", JSON, list[set[int] | tuple[int]]) == [{1}]
+    assert codec.decode(b"[[1]]", JSON, list[tuple[int] | set[int]]) == [(1,)]
+
+
+def test_types_created_at_run_time_are_eventually_released() -> None:
+    codec, cls = JsonCodec(), make_dataclass("Temporary", [("number", int)])
+    codec.encode(cls(1), cls)
+    codec.encode({"value": cls(1)}, Hints(value=cls))
+    reference = weakref.ref(cls)
+    del cls
+    for _ in range(CACHED_HINTS_MAX):
+        codec.encode((1,), tuple[int])
+        codec.encode({"value": 1}, Hints(value=int))
+    gc.collect()
+    assert reference() is None
