@@ -64,47 +64,107 @@ def plan_next_change(
         is_ready: returns whether a non-voter has been up to date for long enough to be promoted.
         is_unavailable: returns whether a member has stopped responding.
     """
-    leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
-    candidates = [id for id in sorted(records) if id not in voters and id not in leaving_ids]
-    rejoining = [id for id in candidates if records[id].state is MemberState.VOTER]
-    if rejoining:  # a voter whose data directory was replaced regains its vote immediately
-        return MembershipChange(_sorted(*voters, rejoining[0]), records, (rejoining[0],))
-    leaving_non_voters = [id for id in sorted(leaving_ids) if id not in voters]
-    if leaving_non_voters:
-        return MembershipChange(voters, _without(records, leaving_non_voters[0]))
-    # Neither of two voters may leave, because a single voter would commit entries that exist on only one disk.
-    leaving = [id for id in voters if id in leaving_ids] if len(voters) != 2 else []
-    staying = [id for id in voters if id not in leaving_ids]
-    for id in leaving:
-        if id != leader_id and is_unavailable(id):
-            return MembershipChange(_sorted(*(voter for voter in voters if voter != id)), _without(records, id))
-    # No voter is added while one of the remaining voters is unavailable.
-    if not any(is_unavailable(id) for id in staying if id != leader_id):
-        ready = _select_promotions(staying, [id for id in candidates if is_ready(id)])
-        if ready:
-            # Raft adds one voter at a time. The exception is a single voter, which grows to three in one step, because
-            # with two voters the failure of either would stop the cluster.
-            added = ready[:2] if len(voters) == 1 else ready[:1]
-            promoted = {id: attrs.evolve(records[id], state=MemberState.VOTER) for id in added}
-            return MembershipChange(_sorted(*voters, *added), {**records, **promoted}, tuple(added))
-    if leaving and _can_remove_voter(voters, staying, candidates):
-        other_leaving = [id for id in leaving if id != leader_id]
-        if not other_leaving:
-            return MembershipChange(needs_transfer=True) if staying else None
-        return MembershipChange(
-            _sorted(*(voter for voter in voters if voter != other_leaving[0])), _without(records, other_leaving[0])
+    members = _Members.group(voters, records)
+    return (
+        _restore_vote(members)
+        or _remove_non_voter(members)
+        or _remove_unavailable_voter(members, leader_id, is_unavailable)
+        or _promote_candidates(members, leader_id, is_ready, is_unavailable)
+        or _remove_available_voter(members, leader_id)
+    )
+
+
+@attrs.frozen
+class _Members:
+    """The current membership list, grouped by target state.
+
+    Attributes:
+        staying: the voters that are not leaving.
+        candidates: the non-voters that are not leaving, and can therefore be promoted.
+    """
+
+    voters: tuple[str, ...]
+    records: Mapping[str, MemberRecord]
+    staying: list[str]
+    candidates: list[str]
+    leaving_voters: list[str]
+    leaving_non_voters: list[str]
+
+    @classmethod
+    def group(cls, voters: tuple[str, ...], records: Mapping[str, MemberRecord]) -> _Members:
+        leaving = {id for id, record in records.items() if record.state is MemberState.LEAVING}
+        return cls(
+            voters,
+            records,
+            staying=[id for id in voters if id not in leaving],
+            candidates=sorted(set(records).difference(voters, leaving)),
+            leaving_voters=[id for id in voters if id in leaving],
+            leaving_non_voters=sorted(leaving.difference(voters)),
         )
+
+    @property
+    def removable_voters(self) -> list[str]:
+        # Neither of two voters may leave, because a single voter would commit entries that exist on only one disk.
+        return [] if len(self.voters) == 2 else self.leaving_voters
+
+    def with_voters(self, *ids: str) -> MembershipChange:
+        promoted = {id: attrs.evolve(self.records[id], state=MemberState.VOTER) for id in ids}
+        return MembershipChange(tuple(sorted({*self.voters, *ids})), {**self.records, **promoted}, ids)
+
+    def without_voter(self, id: str) -> MembershipChange:
+        return MembershipChange(tuple(sorted(set(self.voters) - {id})), _without(self.records, id))
+
+
+def _restore_vote(members: _Members) -> MembershipChange | None:
+    for id in members.candidates:
+        if members.records[id].state is MemberState.VOTER:
+            return members.with_voters(id)
     return None
 
 
-def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: list[str]) -> bool:
-    """Return whether a working voter may leave now, without waiting for a non-voter to be promoted in its place.
+def _remove_non_voter(members: _Members) -> MembershipChange | None:
+    if not members.leaving_non_voters:
+        return None
+    return MembershipChange(members.voters, _without(members.records, members.leaving_non_voters[0]))
 
-    ``staying`` are the voters that are not leaving, and ``candidates`` are the non-voters that could be promoted.
+
+def _remove_unavailable_voter(
+    members: _Members, leader_id: str, is_unavailable: Callable[[str], bool]
+) -> MembershipChange | None:
+    for id in members.removable_voters:
+        if id != leader_id and is_unavailable(id):
+            return members.without_voter(id)
+    return None
+
+
+def _promote_candidates(
+    members: _Members, leader_id: str, is_ready: Callable[[str], bool], is_unavailable: Callable[[str], bool]
+) -> MembershipChange | None:
+    if any(is_unavailable(id) for id in members.staying if id != leader_id):
+        return None
+    ready = _select_promotions(members.staying, [id for id in members.candidates if is_ready(id)])
+    # Raft adds one voter at a time. The exception is a single voter, which grows to three in one step, because with two
+    # voters the failure of either would stop the cluster.
+    count = 2 if len(members.voters) == 1 else 1
+    return members.with_voters(*ready[:count]) if ready else None
+
+
+def _remove_available_voter(members: _Members, leader_id: str) -> MembershipChange | None:
+    if not members.removable_voters or not _can_remove_voter(members):
+        return None
+    for id in members.removable_voters:
+        if id != leader_id:
+            return members.without_voter(id)
+    return MembershipChange(needs_transfer=True) if members.staying else None
+
+
+def _can_remove_voter(members: _Members) -> bool:
+    """Return whether a working voter may leave now, without waiting for a non-voter to be promoted in its place.
 
     Removing one of an odd number of voters reduces fault tolerance. That is allowed only if the cluster would end up
     with fewer voters anyway, even after all possible promotions.
     """
+    voters, staying, candidates = members.voters, members.staying, members.candidates
     if len(voters) % 2 == 0:
         return True  # removing one of an even number does not reduce fault tolerance
     # If at most one voter stays and two non-voters can be promoted, wait for the promotions. Shrinking first would
@@ -121,11 +181,10 @@ def find_missing_successors(
     Before a working voter leaves, non-voters are promoted to take its place. The result is empty if no working voter is
     leaving, or if enough non-voters are available.
     """
-    leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
-    staying = [id for id in voters if id not in leaving_ids]
-    candidates = [id for id in sorted(records) if id not in voters and id not in leaving_ids]
+    members = _Members.group(voters, records)
+    staying, candidates = members.staying, members.candidates
     available = [id for id in candidates if not is_unavailable(id)]
-    needs_successor = any(id in leaving_ids and not is_unavailable(id) for id in voters)
+    needs_successor = any(not is_unavailable(id) for id in members.leaving_voters)
     lacks_successors = len(_select_promotions(staying, available)) < len(_select_promotions(staying, candidates))
     return [id for id in candidates if id not in available] if needs_successor and lacks_successors else []
 
@@ -179,10 +238,6 @@ def plan_voter_sets(
             voter_sets.append(change.voters)
         voters, records = change.voters, change.records
     return voter_sets
-
-
-def _sorted(*ids: str) -> tuple[str, ...]:
-    return tuple(sorted(ids))
 
 
 def _without(records: Mapping[str, MemberRecord], id: str) -> dict[str, MemberRecord]:
