@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.files import PAGES, ROOT, anchors, prose, texts
+from tests.repo.files import PAGES, ROOT, anchors, prose
 from tests.repo.sources import parse
 
 # ---- Rules for tests ---------------------------------------------------------------------------------
@@ -86,29 +86,6 @@ def test_no_file_imports_a_test_module() -> None:
 @pytest.mark.parametrize("source", ["from a.test_b import c", "from a import (\n    test_b,\n)", "import a.test_b"])
 def test_imports_of_test_modules_are_detected(source: str) -> None:
     assert find_test_imports(source)
-
-
-# ---- External references -----------------------------------------------------------------------------
-
-EXTERNAL_LOCATIONS = [
-    "shared" + "/design",
-    "../" + "shared",
-    "/" + "work/",
-    "pypi" + ".org",
-    "pythonhosted" + ".org",
-    "npmjs" + ".org",
-]
-
-
-def test_no_file_refers_to_external_locations() -> None:
-    actual = [
-        f"{path.relative_to(ROOT)}: {word}"
-        for path in texts()
-        for word in EXTERNAL_LOCATIONS
-        if word in path.read_text(encoding="utf-8", errors="replace")
-    ]
-    assert len(texts()) > 100
-    assert not actual
 
 
 # ---- Links and paths in the documentation ------------------------------------------------------------

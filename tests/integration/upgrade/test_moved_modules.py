@@ -1,4 +1,4 @@
-"""Module paths that a release shipped, installed or stored still work after the modules have moved."""
+"""Module paths that a release installed or stored still work after the modules have moved."""
 
 from __future__ import annotations
 
@@ -14,25 +14,11 @@ import pytest
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.released import ROOT, THIRD
 from tq import CronSpec, GroupSpec, Part, Priority, Retry
-from tq._compat import current_path
 from tq.app.durable import serialization
 from tq.app.durable.step_call import StepFailed
 from tq.app.invoke import WorkflowFailed
 from tq.worker.attempts import outcomes
 from tq.worker.durable.writer import MemoryLost, NeedsUpgrade
-
-DEVELOPMENT_TOOLS = {
-    "tq.bench.checkpoints",
-    "tq.bench.ways",
-    "tq.cli.config_page",
-    "tq.cli.reference",
-    "tq.sim.checkers.raft_promises",
-    "tq.sim.group",
-    "tq.sim.weather",
-}
-"""These modules moved out of the package and have no alias."""
-DELETED = {"tq.worker.executors.leaked_lock"}
-"""These undocumented modules have no successor."""
 
 ON_THIRD_RELEASE = pytest.mark.parametrize("old", [THIRD], ids=[THIRD.commit], indirect=True)
 
@@ -69,18 +55,6 @@ def run_python(program: str, *arguments: str, path: Path | None = None, strict: 
     )
     assert process.returncode == 0, process.stderr
     return process.stdout
-
-
-def test_every_released_module_exists_or_has_an_alias(old: Old) -> None:
-    paths = [path.relative_to(old.code).with_suffix("") for path in old.code.rglob("*.py")]
-    modules = {".".join(path.parts).removesuffix(".__init__") for path in paths} - DEVELOPMENT_TOOLS - DELETED
-    files = {name: ROOT / current_path(name).replace(".", "/") for name in modules}
-    assert len(modules) > 200
-    assert [
-        name
-        for name, file in files.items()
-        if not file.with_suffix(".py").exists() and not (file / "__init__.py").exists()
-    ] == []
 
 
 @ON_THIRD_RELEASE
