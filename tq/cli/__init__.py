@@ -38,6 +38,5 @@ def _is_imported_by_tq(error: ModuleNotFoundError) -> bool:
 def _format_missing_dependency(error: ModuleNotFoundError) -> str:
     return (
         f"tq: {error.name} is not installed. In a clone of the tq repository, run "
-        "`pip install './deploy/client[worker]'` for a worker. "
-        "For a broker, uninstall tq-client and run `pip install .`."
+        "`pip install './deploy/client[worker]'` for a worker, or `pip install './deploy/client[broker]'` for a broker."
     )
