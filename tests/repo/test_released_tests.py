@@ -6,10 +6,10 @@ from tests.tools.released_tests.differences import find_obsolete, find_unlisted,
 
 
 def test_listing_a_file_or_a_test_excuses_no_other_test():
-    failed = ["a.py::test_b[1]", "a.py::test_b_too", "c.py", "d.py::test_e"]
-    listed = {"a.py::test_b", "c.py", "d.py"}
-    assert find_unlisted(failed, listed) == ["a.py::test_b_too", "d.py::test_e"]
-    assert find_obsolete(failed, listed) == ["d.py"]
+    failed = ["a.py::test_b[1]", "a.py::test_b[2]", "c.py", "d.py::test_e"]
+    listed = {"a.py::test_b", "a.py::test_b[1]", "c.py", "d.py"}
+    assert find_unlisted(failed, listed) == ["a.py::test_b[2]", "d.py::test_e"]
+    assert find_obsolete(failed, listed) == ["a.py::test_b", "d.py"]
 
 
 def test_changed_default_is_reported(tmp_path):

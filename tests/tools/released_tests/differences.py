@@ -26,12 +26,8 @@ def listed_tests(commit: str) -> set[str]:
 
 
 def find_unlisted(failed: Iterable[str], listed: set[str]) -> list[str]:
-    return sorted(test for test in failed if listed.isdisjoint(_names(test)))
+    return sorted(set(failed) - listed)
 
 
 def find_obsolete(failed: Iterable[str], listed: set[str]) -> list[str]:
-    return sorted(listed.difference(*map(_names, failed)))
-
-
-def _names(test: str) -> set[str]:
-    return {test, test.partition("[")[0]}
+    return sorted(listed.difference(failed))

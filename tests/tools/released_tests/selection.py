@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
+PUBLIC_MODULES = tuple(
+    f"tests/unit/test_{name}.py" for name in ("compat", "config", "errors", "renamed_names", "samples", "verdicts")
+)
 UNIT = (
     "tests/unit/app",
     "tests/unit/cli",
     "tests/unit/client",
     "tests/unit/contrib",
+    "tests/unit/observability",
     "tests/unit/testing",
     "tests/unit/web",
     "tests/unit/worker/test_*.py",
-    "tests/unit/test_config.py",
-    "tests/unit/test_errors.py",
+    *PUBLIC_MODULES,
 )
 INTEGRATION = (
     "tests/repo/test_examples.py",
@@ -27,8 +30,7 @@ QUICK = (
     "tests/unit/app",
     "tests/unit/testing",
     "tests/unit/cli/commands",
-    "tests/unit/test_config.py",
-    "tests/unit/test_errors.py",
+    *PUBLIC_MODULES,
     "tests/integration/cluster/**/test_app.py",
     "tests/integration/cluster/**/test_readme.py",
 )
