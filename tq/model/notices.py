@@ -6,10 +6,15 @@ broker cancels, expires or gives up on. A task asks for that with ``NOTICE_HEADE
 
 A notice has its own task type, so an older worker cannot claim it and run the revoked task. It also has its own queue,
 so it does not count toward the rate limit or the length of the task's queue.
+
+``celery purge`` must not end chords, so it marks each task in the key-value store before it cancels the task. The
+broker then deletes the mark instead of submitting a notice. Before log format 8, the worker that receives the notice
+does that. Unlike a new kind of cancellation, a mark therefore works with any mix of clients and brokers.
 """
 
 from __future__ import annotations
 
+import uuid
 from typing import Final
 
 from tq import limits
@@ -19,6 +24,12 @@ NOTICE_HEADER: Final = "tq-notice"
 NOTICE_TYPE_PREFIX: Final = "notice:"
 NOTICE_QUEUE: Final = "celery.notices"
 """The queue of all notices. The API keys of Celery workers already allow ``celery*``."""
+PURGE_MARK_PREFIX: Final = "celery-purged-"
+
+
+def mark_key(prefix: str, id: str) -> str:
+    """Return the key of a task's mark. The ID is hashed, because a Celery ID can be longer than a key."""
+    return prefix + uuid.uuid5(uuid.NAMESPACE_OID, id).hex
 
 
 def notice_type(queue: str) -> str:

@@ -41,6 +41,11 @@ def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqErro
     return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
+def remove(ctx: ApplyContext, key: str) -> bool:
+    """Delete a key, and return whether it existed."""
+    return read(ctx.txn, key) is not None and bool(_apply_change(ctx, NoteAction.REMOVE, key, None, 0))
+
+
 def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
     """Apply one action to a key: set its value, remove it, renew its expiry (KEEP), or count a member under it.
 

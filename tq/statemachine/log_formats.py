@@ -102,3 +102,6 @@ OFFERED_LIMITS_FORMAT: Final = 7
 """A submitter can declare a limit that no worker declares."""
 
 # ---- Format 8 (release 0.7.0) ----
+
+PURGE_MARKS_FORMAT: Final = 8
+"""A task that is marked as purged gets no notice."""

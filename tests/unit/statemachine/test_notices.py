@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from uuid import UUID
+from uuid import NAMESPACE_OID, UUID, uuid5
 
 import pytest
 
@@ -11,7 +11,8 @@ from tq import limits
 from tq.model.notices import NOTICE_HEADER, NOTICE_QUEUE
 from tq.model.task_spec import Retry
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import NOTICES_FORMAT
+from tq.statemachine import key_values
+from tq.statemachine.log_formats import NOTICES_FORMAT, PURGE_MARKS_FORMAT
 from tq.statemachine.views import queries
 
 ASKS = {"headers": ((NOTICE_HEADER, "1"),)}
@@ -85,3 +86,14 @@ def test_older_formats_ignore_the_header():
     d.submit(1, **ASKS)
     d.execute(c.Cancel([id_of(1)], 0))
     assert noticed(d) == []
+
+
+@pytest.mark.parametrize(("format_", "expected"), [(PURGE_MARKS_FORMAT - 1, [1, 2]), (PURGE_MARKS_FORMAT, [2])])
+def test_purge_mark_suppresses_the_notice_or_stays_for_the_worker(format_, expected):
+    d = Driver(format_=format_)
+    key = "celery-purged-" + uuid5(NAMESPACE_OID, str(UUID(int=1))).hex  # Released clients write this key.
+    d.submit(1, 2, **ASKS)
+    d.execute(c.NotesChange([[int(c.NoteAction.SET), key, b"", limits.DAY_MS]]))
+    d.execute(c.Cancel([id_of(1), id_of(2)], 0))
+    assert noticed(d) == expected
+    assert (key_values.read(d.txn, key) is not None) == (1 in expected)

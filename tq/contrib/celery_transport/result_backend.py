@@ -8,6 +8,7 @@
   run that requested it has stored its RETRY state.
 - **Missing results.** If the broker ends a task, nothing is stored until a worker handles its notice (``endings.py``),
   and older brokers send none. Meanwhile, its state is inferred from the tq task, unless the task ignores its result.
+  The result that a notice stores is valid only while the tq task keeps its state, because ``tq retry`` can revive it.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from tq.client.sync_client import Client
 from tq.contrib.celery_clients import get_backend_options, get_client, redact_url
 from tq.contrib.celery_transport import outbox_chords
 from tq.contrib.celery_transport.consumer import WORKER_LOST_ERROR
+from tq.contrib.celery_transport.endings import ENDING_KEY
 from tq.contrib.celery_transport.messages import CURRENT_CHORD, RUN_BITS, decode_message, derive_task_id
 from tq.contrib.celery_transport.parent_checks import batch_parent_checks
 from tq.contrib.celery_transport.worker_hooks import is_in_task
@@ -128,7 +130,8 @@ class Results(KeyValueStoreBackend):
         task really starts again, its final state is removed first, so that STARTED can be stored.
         """
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
-        changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, LOWEST_RANK))]
+        rank = LOWEST_RANK if self._local.is_inferable else RANKS.get(state, LOWEST_RANK)
+        changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, rank)]
         if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
             changes.insert(0, ("remove", key, None, 0))
         self.client.update_key_values(changes)
@@ -141,6 +144,7 @@ class Results(KeyValueStoreBackend):
             # If this task is a chord member, ``on_chord_part_return`` runs next. It stores a copy of the result for the
             # chord's body unless the result was stored here.
             self._local.last_stored_id = task_id
+        self._local.is_inferable = _get_ending(request) is not None and derive_task_id(task_id) is not None
         try:
             return super()._store_result(task_id, result, state, traceback, request, **kwargs)
         except EncodeError as error:
@@ -149,6 +153,15 @@ class Results(KeyValueStoreBackend):
             kind = result.get("exc_type") if isinstance(result, dict) else type(result).__name__
             short = self.prepare_exception(EncodeError(f"{kind}: {error}"))
             return super()._store_result(task_id, short, state, None, request, **kwargs)
+        finally:
+            self._local.is_inferable = False
+
+    def _get_result_meta(
+        self, result: Any, state: str, traceback: Any, request: Any, *args: Any, **kwargs: Any
+    ) -> dict[str, Any]:
+        meta: dict[str, Any] = super()._get_result_meta(result, state, traceback, request, *args, **kwargs)
+        ending = _get_ending(request)
+        return meta if ending is None else {**meta, ENDING_KEY: ending}
 
     def _forget(self, task_id: str) -> None:
         """Store an empty value instead of deleting the key, so that the state is not inferred from the tq task."""
@@ -445,6 +458,7 @@ class Results(KeyValueStoreBackend):
                 elif on_message is not None and meta and value != pending[id]:
                     pending[id] = value
                     on_message(meta)
+            finished = _drop_outdated(client, finished)
             # The first read skips this costly check, because most tasks get their result from Celery.
             if is_timed_out or (is_full_check_due and poll_count):
                 finished |= self._infer_outcomes(client, [id for id in ids if id not in finished])
@@ -474,11 +488,7 @@ class Results(KeyValueStoreBackend):
         if task_id in self._local.prefetched_states:
             return self._local.prefetched_states[task_id]
         meta: dict[str, Any] = self._local.chord_only_results.get(task_id) or super().get_task_meta(task_id, cache)
-        return (
-            meta
-            if meta["status"] in states.READY_STATES
-            else self._infer_outcomes(self.client, [task_id]).get(task_id, meta)
-        )
+        return self._reconcile([task_id], {task_id: meta})[task_id]
 
     @contextmanager
     def reading_ahead(self, task_ids: Sequence[str]) -> Iterator[None]:
@@ -501,10 +511,12 @@ class Results(KeyValueStoreBackend):
         # `chord_only_results` has the results of chord members with `ignore_result`, which are not stored normally.
         ids = [id for id in task_ids if id not in self._local.chord_only_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
-        metas = {
-            id: self.decode_result(value) if value else {"status": states.PENDING, "result": None}
-            for id, value in zip(ids, values, strict=True)
-        }
+        return self._reconcile(ids, {id: self.decode_result(raw) for id, raw in zip(ids, values, strict=True) if raw})
+
+    def _reconcile(self, ids: Sequence[str], stored: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        """Return each task's state by ID, from the ``stored`` states and from the tq tasks."""
+        valid = _drop_outdated(self.client, stored)
+        metas = {id: valid.get(id) or {"status": states.PENDING, "result": None} for id in ids}
         unfinished = [id for id, meta in metas.items() if meta["status"] not in states.READY_STATES]
         return metas | self._infer_outcomes(self.client, unfinished)
 
@@ -550,7 +562,7 @@ class Results(KeyValueStoreBackend):
         _index, (stored,) = client.get_key_values([self.get_key_for_task(task_id)])
         if stored == b"":
             return None  # The result was deleted with ``forget``.
-        if stored is not None and (final := self._decode_if_final(stored)) is not None:
+        if (final := self._decode_if_final(stored)) is not None and _drop_outdated(client, {task_id: final}):
             return final  # Celery has stored the result in the meantime.
         # "poison" means that the task crashed its workers too often. A single crash is recognized by the error's type,
         # and by the missing traceback, which an error that Celery reported would have.
@@ -571,6 +583,8 @@ class ThreadState(threading.local):
 
     Attributes:
         last_stored_id: The last task whose final state this thread has stored.
+        is_inferable: Whether the state that this thread is storing can also be inferred from the tq task. Such a state
+            has the lowest rank, so that the task's progress replaces it after ``tq retry``.
         chord_position: The member's position among the finished members of its chord.
         chord_only_results: The results that members have stored only for this chord, by task ID.
         prefetched_states: The states by task ID, while ``Results.reading_ahead`` is active.
@@ -579,6 +593,7 @@ class ThreadState(threading.local):
     """
 
     last_stored_id: str | None = None
+    is_inferable: bool = False
     chord_position: int = 0
     failed_id: str | None = None
     on_message: Callable[[dict[str, Any]], object] | None = None
@@ -588,6 +603,25 @@ class ThreadState(threading.local):
         self.chord_only_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
         self.prefetched_states: dict[str, dict[str, Any]] = {}
+
+
+def _get_ending(request: Any) -> list[str] | None:
+    """Return the tq task's ID and state if the request comes from a notice."""
+    return getattr(request, "__dict__", {}).get(ENDING_KEY)
+
+
+def _drop_outdated(client: Client, metas: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the results without those that a notice stored for a tq task whose state has changed since."""
+    endings = {id: meta[ENDING_KEY] for id, meta in metas.items() if ENDING_KEY in meta}
+    if not endings:
+        return metas
+    current_states = client.states([run_id for run_id, _state in endings.values()])
+    outdated = {
+        id
+        for (id, (_run_id, state)), current in zip(endings.items(), current_states, strict=True)
+        if current not in (None, state)
+    }
+    return {id: meta for id, meta in metas.items() if id not in outdated}
 
 
 def _is_ignored(task: TaskInfo) -> bool:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from typing import Final
+from uuid import UUID
 
 from tq import limits
-from tq.model.notices import NOTICE_HEADER, build_template
+from tq.model.notices import NOTICE_HEADER, PURGE_MARK_PREFIX, build_template, mark_key
 from tq.model.task_spec import parse
+from tq.statemachine import key_values
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.hooks import trigger
-from tq.statemachine.log_formats import NOTICES_FORMAT
+from tq.statemachine.log_formats import NOTICES_FORMAT, PURGE_MARKS_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.store.tables import Table
 
@@ -27,7 +29,7 @@ def schedule(ctx: ApplyContext, task: Task) -> None:
     if ctx.state_format < NOTICES_FORMAT:
         return
     is_too_costly = task.spec_bytes > _FREE_SPEC_BYTES_MAX and ctx.is_read_budget_spent  # A command can cancel 1,000.
-    if is_too_costly or read_template(ctx, task.id):
+    if (is_too_costly or read_template(ctx, task.id)) and not _consume_purge_mark(ctx, task.id):
         trigger.set_timer(ctx, task.id, DEFERRED, 0)
 
 
@@ -42,3 +44,9 @@ def read_template(ctx: ApplyContext, id: bytes) -> bytes | None:
         return None
     spec = parse(raw)
     return build_template(spec.queue) if NOTICE_HEADER in dict(spec.headers) else None
+
+
+def _consume_purge_mark(ctx: ApplyContext, id: bytes) -> bool:
+    if ctx.state_format < PURGE_MARKS_FORMAT:
+        return False
+    return key_values.remove(ctx, mark_key(PURGE_MARK_PREFIX, str(UUID(bytes=id))))

@@ -15,7 +15,9 @@ from kombu.exceptions import EncodeError
 
 from tests.integration.cluster.processes import Broker
 from tq import Client
+from tq.contrib.celery_transport.endings import read_notice, record_ending
 from tq.contrib.celery_transport.messages import NO_TAG
+from tq.model.notices import NOTICE_QUEUE, notice_type
 
 
 @pytest.fixture
@@ -141,3 +143,47 @@ def test_parents_of_a_result_are_read_in_batches(app: Celery, shared_broker: Bro
 def count_requests(broker: Broker) -> float:
     lines = broker.http("/metrics")[1].splitlines()
     return next(float(line.split()[-1]) for line in lines if line.startswith("tq_requests_total"))
+
+
+def handle_next_notice(app: Celery, client: Client, queue: str) -> None:
+    with client.register_worker([notice_type(queue)], [NOTICE_QUEUE]) as session:
+        (grant,) = session.claim(5, wait=30)
+        ending = read_notice(client, grant.payload)
+        assert ending is not None
+        record_ending(app, ending, "worker")
+
+
+def test_purge_creates_no_notices(app: Celery, client: Client, queue: str) -> None:
+    app.send_task("add", queue=queue)
+    with app.connection_for_write() as connection:
+        assert connection.default_channel.queue_purge(queue) == 1
+    client.cancel(app.send_task("add", queue=queue).id)
+    handle_next_notice(app, client, queue)
+    assert len(client.list(type=notice_type(queue)).tasks) == 1
+
+
+@pytest.mark.parametrize("prefix", ["", "not-a-uuid-"])
+def test_state_from_a_notice_follows_the_task(app: Celery, client: Client, queue: str, prefix: str) -> None:
+    id = app.send_task("add", queue=queue, task_id=f"{prefix}{uuid.uuid4()}").id
+    (task,) = client.list(queue=queue).tasks
+    client.cancel(task.id)
+    handle_next_notice(app, client, queue)
+    assert app.AsyncResult(id).state == states.REVOKED
+    client.retry(task.id)
+    assert app.AsyncResult(id).state == states.PENDING
+    with app.backend.reading_ahead([id]):
+        assert app.AsyncResult(id).state == states.PENDING
+    with pytest.raises(TimeoutError):
+        app.AsyncResult(id).get(timeout=0.01)
+    client.cancel(task.id)
+    client.purge(task.id)
+    assert app.AsyncResult(id).state == states.REVOKED
+
+
+def test_retried_task_reports_progress_after_its_notice(app: Celery, client: Client, queue: str) -> None:
+    id = app.send_task("add", queue=queue).id
+    client.cancel(id)
+    handle_next_notice(app, client, queue)
+    client.retry(id)
+    app.backend.store_result(id, 50, "PROGRESS")
+    assert app.AsyncResult(id).state == "PROGRESS"
