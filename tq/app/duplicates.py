@@ -24,6 +24,7 @@ from tq.app.effects import Effects, client_call
 from tq.app.identity import identify_value
 from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import Codec
+from tq.app.serialization.coercion import call_coercing, coerce
 from tq.app.serialization.custom_codecs import guarded, is_randomized
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
@@ -106,9 +107,8 @@ def has_same_call(task: TaskInfo, call: TaskCall) -> bool:
     bound, hints = call.bind()
     try:
         existing = guarded(definition.codec).decode(task.payload or b"", task.content_type or "", hints)
-        return definition.argument_rule.identify(existing, hints).matches(
-            definition.argument_rule.identify(bound, hints)
-        )
+        identify = definition.argument_rule.identify
+        return identify(coerce(existing, hints), hints).matches(identify(coerce(bound, hints), hints))
     except OSError:
         raise
     except Exception:  # noqa: BLE001  # A payload that the codec cannot read or compare belongs to another call.
@@ -119,7 +119,7 @@ def complete_promise(
     app: AppInterface, method: CompletionMethod[T], promise: TaskId | TaskSpec, codec: Codec, value: Any, hint: Any
 ) -> Effects[T]:
     """Supply a promise's value with ``method``, and return its result. An equal value is no conflict."""
-    content_type, data = guarded(codec).encode(value, hint)
+    value, (content_type, data) = call_coercing(guarded(codec).encode, value, hint)
     result: T
     try:
         result = yield from client_call(app, method, promise, data, content_type=content_type)

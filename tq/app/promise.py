@@ -18,6 +18,7 @@ from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path
 from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import JsonCodec
+from tq.app.serialization.coercion import encode_coercing
 from tq.app.serialization.json_schema import build_schema
 from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow
@@ -198,7 +199,7 @@ class Promise(CopiedByReference, Generic[R]):
     def encoded(self, result: R) -> tuple[str, bytes]:
         """Serialize a value as ``(content type, data)``. Raises ``InvalidRequest`` if it has the wrong type."""
         definition = self._task.definition
-        return definition.codec.encode(result, definition.result_hint)
+        return encode_coercing(definition.codec, result, definition.result_hint)
 
 
 class _PromiseRequest(Workflow[R]):

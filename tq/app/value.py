@@ -10,6 +10,7 @@ from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
 from tq.app.interfaces import AppInterface, codec_of
 from tq.app.serialization.codecs import Codec, JsonCodec
+from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import guarded
 from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.values import TaskValues, check_value_name, check_value_size
@@ -73,7 +74,7 @@ class Value(Generic[T]):
             if is_raw and isinstance(codec, JsonCodec) and self.hint is not Any:
                 # The default codec passes these through without validating them, unless they are in a list.
                 codec.encode([value], list[self.hint])  # type: ignore[name-defined]  # The type is computed.
-            content_type, data = guarded(codec).encode(value, self.hint)
+            value, (content_type, data) = call_coercing(guarded(codec).encode, value, self.hint)
         except InvalidRequest as error:
             raise _codec_error(f"cannot set the value {self.name!r}", error, has_location=not is_raw) from error
         check_value_size(self.name, data)

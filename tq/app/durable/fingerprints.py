@@ -24,6 +24,7 @@ from tq.app.durable.history_secrets import get_secret, seal
 from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_key
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
+from tq.app.serialization.coercion import call_coercing, encode_coercing
 from tq.app.serialization.custom_codecs import guarded, is_default, is_randomized
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
@@ -150,12 +151,16 @@ class Fingerprinter:
         definition = call.definition
         codec, (bound, hints) = definition.codec, call.bind()
         if payload is None:
-            _content_type, payload = guarded(codec).encode(bound, hints)
+            _content_type, payload = encode_coercing(guarded(codec), bound, hints)
         if is_default(codec) and not definition.argument_rule.may_ignore_some(bound):
             return payload, None
         self._note_codec(definition.name, codec, bound, hints, payload)
+        identify = definition.argument_rule.identify
         try:
-            return payload, definition.argument_rule.identify(bound, hints)
+            # A repeatable custom codec may accept the values as they are, and such calls are stored with only one key.
+            if not is_default(codec) and self._is_repeatable:
+                return payload, identify(bound, hints)
+            return payload, call_coercing(identify, bound, hints)[1]
         except InvalidRequest as error:
             self._error = error
             return payload, None

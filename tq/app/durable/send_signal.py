@@ -13,6 +13,7 @@ from tq.app.durable.parent_task import as_parent
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
+from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import guarded, is_randomized
 from tq.app.workflows.nodes import TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
@@ -41,7 +42,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
     reject_signal_in_outbox(signal.name)
     signal.check_raw(value)
     codec = signal.app.codec
-    content_type, data = guarded(codec).encode(value, signal.hint)
+    value, (content_type, data) = call_coercing(guarded(codec).encode, value, signal.hint)
     address = to.task.call(to.args, to.kwargs, None) if isinstance(to, TaskNode) else to
 
     def request(key: str | None) -> Effects[bytes]:

@@ -25,6 +25,7 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
 from tq.app.serialization.codecs import Codec, JsonCodec, invalid_result_message
+from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import encrypts
 from tq.app.serialization.typed_json import materialize
 from tq.app.workflows.nodes import NodeTask
@@ -635,7 +636,7 @@ class DurableOperation(Call):
             if value is None and hint in _NONE_HINTS:
                 content_type, data = "", None
             else:
-                content_type, data = encode(self._result_codec, value, hint)
+                _value, (content_type, data) = call_coercing(partial(encode, self._result_codec), value, hint)
                 if bytes_max is not None and len(data) > bytes_max:
                     raise InvalidRequest(f"it is larger than {bytes_max:,} bytes")
             stored_value = self._decode_result(content_type, data)

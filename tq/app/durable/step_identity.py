@@ -14,7 +14,7 @@ so an argument's class can gain fields too.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +23,7 @@ from tq.app.durable.step_keys import digest
 from tq.app.identity import JSON_CODEC as JSON_CODEC
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Hints
+from tq.app.serialization.coercion import call_coercing
 from tq.errors import InvalidRequest
 
 _KEY_ADVICE: Final = "Alternatively, identify the call with a serializable `step(key=...)`."
@@ -123,7 +124,7 @@ class StepIdentity:
         if callable(key):
             key = self.definition.parameters.call_with_arguments(key, args, kwargs)
         try:
-            return identify_value(key, label=f"the key of step {self.name}")
+            return call_coercing(partial(identify_value, label=f"the key of step {self.name}"), key, Any)[1]
         except InvalidRequest as error:
             raise InvalidRequest(f"{error.message}. {_KEY_ADVICE}") from error
 
@@ -141,7 +142,8 @@ class StepIdentity:
                 raise
             bound, hints = {str(index): value for index, value in enumerate(args)} | dict(kwargs), None
         try:
-            return self.definition.argument_rule.identify(bound, hints)
+            identify = self.definition.argument_rule.identify
+            return call_coercing(lambda arguments, _hint: identify(arguments, hints), bound, hints or Any)[1]
         except InvalidRequest as error:
             raise InvalidRequest(f"step {self.name}: {error.message}. {_KEY_ADVICE}") from error
 

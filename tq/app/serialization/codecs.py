@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from tq.app.serialization.converters import Converter
 from tq.app.serialization.error_text import format_location
-from tq.app.serialization.json_values import ConversionError, Problem
+from tq.app.serialization.json_values import ConversionError, Problem, find_problem
 from tq.app.serialization.resolve_field_types import UnresolvedTypeError
 from tq.app.serialization.typed_json import build_converter
 from tq.errors import InvalidRequest
@@ -96,7 +96,7 @@ class JsonCodec:
 
     def __init__(self) -> None:
         self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
-        self._result_converters: dict[Hashable, tuple[Any, Converter]] = {}  # (hint, converter), by `_cache_key`.
+        self._result_converters = ConverterCache()
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -115,7 +115,7 @@ class JsonCodec:
         if isinstance(value, (bytearray, memoryview)):
             return BYTES, bytes(value)
         try:
-            converter = self._result_converter(hint)
+            converter = self._result_converters.get(hint)
             # Values of the `passthrough_types` need no conversion.
             return JSON, _dumps_checked(
                 value if value.__class__ in converter.passthrough_types else converter.to_json(value)
@@ -141,7 +141,7 @@ class JsonCodec:
         _check_content_type(content_type, "result")
         json_value = _loads(data, RESULT)
         try:
-            return self._result_converter(hint).from_json(json_value)
+            return self._result_converters.get(hint).from_json(json_value)
         except ConversionError as error:
             raise _to_invalid_request(RESULT, error.problem) from error
 
@@ -234,13 +234,19 @@ class JsonCodec:
         )
         return cache
 
-    def _result_converter(self, hint: Any) -> Converter:
-        """Return the cached converter for a result type. The cache holds the hint, so that its key stays unique."""
+
+class ConverterCache:
+    """The converters of recently used type hints."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, tuple[Any, Converter]] = {}  # Holding the hint keeps its key unique.
+
+    def get(self, hint: Any) -> Converter:
         key = _cache_key(hint)
-        cached = self._result_converters.get(key)
+        cached = self._entries.get(key)
         if cached is None:
-            _clear_if_full(self._result_converters)
-            cached = self._result_converters[key] = (hint, build_converter(hint))
+            _clear_if_full(self._entries)
+            cached = self._entries[key] = (hint, build_converter(hint))
         return cached[1]
 
 
@@ -335,8 +341,8 @@ def _check_writable(label: str, json_value: Any) -> None:
 def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
     """Find the innermost value that the JSON encoder rejects, and return an error with its location.
 
-    Such a value has a JSON type, but is a string with an unpaired surrogate, an integer with too many digits, or a
-    structure that is nested too deeply.
+    Such a value has a JSON type, but is a string with an unpaired surrogate, an integer with too many digits, NaN in a
+    Pydantic model, or a structure that is nested too deeply.
     """
     children: Any = (
         json_value.items()
@@ -350,6 +356,8 @@ def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
             _dumps(child)
         except ValueError as child_error:
             return _locate_write_error(child, child_error).prepend_location(format_location(key))
+    if isinstance(json_value, float) and (problem := find_problem(json_value)):
+        return ConversionError(problem.reason)
     match error:
         case UnicodeEncodeError():
             return ConversionError(

@@ -1,12 +1,15 @@
 """Converters, each of which translates the values of one type to and from JSON values.
 
-A converter checks the type of its input in both directions and never coerces it. The converters are exact for Python's
-built-in types. The constructors of user classes can change values, which ``typed_json`` detects with a round trip.
+A converter checks the type of its input in both directions. The converters are exact for Python's built-in types. The
+constructors of user classes can change values, which ``typed_json`` detects with a round trip. Coercion is a separate
+step (see ``coercion``).
 """
 
 from __future__ import annotations
 
+import decimal
 import enum
+import fractions
 import json
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -15,6 +18,8 @@ from typing import Any, Final, NamedTuple
 
 from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, json_type_name, short_repr, with_article
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
+from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
+from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields, to_standard
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.passive_classes import is_passive_dataclass
 from tq.app.serialization.pydantic_models import iter_dumps, load_model
@@ -61,6 +66,10 @@ class Converter:
     def to_exact_json(self, values: list[Any]) -> list[Any] | None:
         """Convert values that certainly read back unchanged. Return None if they need ``to_json`` and a round trip."""
         return values if self.are_plain(values, is_parsed=False) else None
+
+    def coerce(self, value: Any) -> Any:
+        """Return a copy in which parts are converted to their declared types without loss, or else ``value`` itself."""
+        return to_standard(value)
 
 
 class UntypedConverter(Converter):
@@ -112,7 +121,10 @@ class ScalarConverter(Converter):
             return to_builtin_scalar(value)
         if isinstance(builtin := from_numpy(value), self._accepted):
             return to_builtin_scalar(builtin)
-        raise ConversionError(f"must be {self._name}, not {with_article(value.__class__)} ({short_repr(value)})")
+        raise _wrong_class_error(value, self._name)
+
+    def coerce(self, value: Any) -> Any:
+        return to_builtin_scalar(value) if isinstance(value, enum.Enum) and isinstance(value, self._accepted) else value
 
     def from_json(self, data: Any) -> Any:
         if isinstance(data, self._accepted):
@@ -135,7 +147,7 @@ def to_builtin_scalar(value: Any) -> Any:
     # The base class's methods are called directly, because a subclass such as an enum may override them.
     if isinstance(value, float):
         if not math.isfinite(value):
-            raise ConversionError(f"JSON cannot represent {float(value)!r}. Use None or a string")
+            raise ConversionError(f"JSON cannot represent {float(value)!r}. {MISSING_VALUE_ADVICE}")
         return float.__float__(value)
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
@@ -171,6 +183,12 @@ class LeafConverter(Converter):
         _check_instance(value, self._cls, self._cls.__name__)
         return self._write(value)
 
+    def coerce(self, value: Any) -> Any:
+        standard = to_standard(value)
+        if standard.__class__ is int and self._cls in (decimal.Decimal, fractions.Fraction):
+            return self._cls(standard)
+        return standard if isinstance(standard, self._cls) else value
+
     def from_json(self, data: Any) -> Any:
         try:
             return self._read(data)
@@ -193,6 +211,15 @@ class EnumConverter(Converter):
         _check_instance(value, self._cls, self._cls.__name__)
         # `_by_name` holds the members whose values JSON cannot represent.
         return value.name if value.name in self._by_name else value.value
+
+    def coerce(self, value: Any) -> Any:
+        standard = to_standard(value)
+        try:
+            member = self._cls(standard)
+        except (ValueError, TypeError):
+            return value
+        # The lookup also finds 1 for True, and `_missing_` may return any member.
+        return member if member.value.__class__ is standard.__class__ and member.value == standard else value
 
     def from_json(self, data: Any) -> Any:
         """Return the enum member with this value, or with this name if the member's value is not valid JSON."""
@@ -225,6 +252,15 @@ class LiteralConverter(Converter):
 
     def to_json(self, value: Any) -> Any:
         return self._look_up(self._json_by_value, from_numpy(value))
+
+    def coerce(self, value: Any) -> Any:
+        """Replace a string or integer enum's member with its value, or the reverse, if only that one is allowed."""
+        standard = to_standard(value)
+        if not isinstance(standard, (str, int)) or (standard.__class__, standard) in self._json_by_value:
+            return standard
+        scalar = to_builtin_scalar(standard)
+        allowed = self._value_by_json.get((scalar.__class__, scalar), value)
+        return allowed if isinstance(allowed, enum.Enum) != isinstance(value, enum.Enum) else value
 
     def from_json(self, data: Any) -> Any:
         return self._look_up(self._value_by_json, data)
@@ -260,6 +296,9 @@ class SequenceConverter(Converter):
         if not isinstance(value, self._accepted):
             value = _array_as_list(value, self._accepted, self._name)
         return self._convert_items(self._item.to_json, value)
+
+    def coerce(self, value: Any) -> Any:
+        return coerce_collection(value, map(self._item.coerce, value)) if isinstance(value, self._accepted) else value
 
     def from_json(self, data: Any) -> Any:
         _check_json_type(data, list, self._name)
@@ -329,6 +368,11 @@ class TupleConverter(Converter):
             value = _array_as_list(value, self._accepted, self._name)
         return self._convert_items([converter.to_json for converter in self._parts], value)
 
+    def coerce(self, value: Any) -> Any:
+        if not isinstance(value, self._accepted) or len(value) != len(self._parts):
+            return value
+        return coerce_collection(value, (part.coerce(item) for part, item in zip(self._parts, value, strict=True)))
+
     def from_json(self, data: Any) -> Any:
         _check_json_type(data, list, self._name)
         return self._factory(self._convert_items([converter.from_json for converter in self._parts], data))
@@ -368,6 +412,11 @@ class MappingConverter(Converter):
         return (
             dict(rows) if all(key.__class__ is str for key, _ in rows) else {ENTRIES_TAG: [list(row) for row in rows]}
         )
+
+    def coerce(self, value: Any) -> Any:
+        if not isinstance(value, Mapping):
+            return value
+        return coerce_dict(value, map(self._key.coerce, value), map(self._item.coerce, value.values()))
 
     def from_json(self, data: Any) -> Any:
         """Build the mapping from a JSON object, or from the tagged list of pairs that is used for non-string keys."""
@@ -483,6 +532,12 @@ class RecordConverter(Converter):
                     data[name] = _convert_child(converter.to_json, actual, name)
         return data
 
+    def coerce(self, value: Any) -> Any:
+        if not isinstance(value, self._cls):
+            return value
+        fields = [field for field in (*self._init_fields, *self._post_init_fields) if hasattr(value, field.name)]
+        return coerce_fields(value, {name: converter.coerce(getattr(value, name)) for name, _, _, converter in fields})
+
     def from_json(self, data: Any) -> Any:
         """Build an instance from a JSON object, and then set the ``init=False`` fields that it contains."""
         _check_json_type(data, dict, self._cls.__name__)
@@ -520,6 +575,11 @@ class TypedDictConverter(Converter):
     def to_json(self, value: Any) -> Any:
         _check_instance(value, dict, self._cls.__name__)
         return self._convert_fields(value, lambda converter: converter.to_json)
+
+    def coerce(self, value: Any) -> Any:
+        if not isinstance(value, dict) or not value.keys() <= self._converters.keys():
+            return value
+        return coerce_dict(value, value, (self._converters[name].coerce(item) for name, item in value.items()))
 
     def from_json(self, data: Any) -> Any:
         _check_json_type(data, dict, self._cls.__name__)
@@ -585,6 +645,9 @@ class ForwardConverter(Converter):
     def to_json(self, value: Any) -> Any:
         return self.target.to_json(value)
 
+    def coerce(self, value: Any) -> Any:
+        return self.target.coerce(value)
+
     def from_json(self, data: Any) -> Any:
         return self.target.from_json(data)
 
@@ -603,7 +666,13 @@ def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
 
 def _check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
     if not isinstance(value, cls):
-        raise ConversionError(f"must be {name}, not {with_article(value.__class__)} ({short_repr(value)})")
+        raise _wrong_class_error(value, name)
+
+
+def _wrong_class_error(value: Any, declared_name: str) -> ConversionError:
+    reason = f"must be {declared_name}, not {with_article(value.__class__)} ({short_repr(value)})"
+    advice = library_advice(value.__class__)
+    return ConversionError(f"{reason}. {advice}" if advice else reason)
 
 
 def _array_as_list(value: Any, accepted: tuple[type, ...], name: str) -> Any:

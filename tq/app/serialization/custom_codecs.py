@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
+from tq.app.serialization.coercion import encode_coercing
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
@@ -34,7 +35,7 @@ def encrypts(codec: Codec | None) -> bool:
 
 def is_randomized(codec: Codec, value: Any, hint: Any, data: bytes) -> bool:
     """Return whether a codec gives different bytes for equal values. ``data`` is an earlier encoding of ``value``."""
-    return not is_default(codec) and guarded(codec).encode(value, hint)[1] != data
+    return not is_default(codec) and encode_coercing(guarded(codec), value, hint)[1] != data
 
 
 def guarded(codec: Codec) -> Codec:

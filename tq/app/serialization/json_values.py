@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
 from tq.app.serialization.error_text import format_location, short_repr
+from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
 from tq.app.serialization.numpy_scalars import from_numpy
 from tq.errors import RemoteError
 
@@ -62,7 +63,7 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
     if cls in SCALARS:
         return None
     if cls is float:
-        return None if math.isfinite(value) else Problem("", f"JSON cannot represent {value!r}. Use None or a string")
+        return None if math.isfinite(value) else Problem("", f"JSON cannot represent {value!r}. {MISSING_VALUE_ADVICE}")
     if depth > DEPTH_MAX:
         return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     # Here and below, a subclass is accepted because it comes back as an equal instance of its base class.
@@ -111,6 +112,8 @@ def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None
 
 def _advice_for_value(value: object) -> str:
     """Return advice for an untyped value that cannot be serialized."""
+    if advice := library_advice(value.__class__):
+        return advice
     match value:
         case set() | frozenset():
             return "Add a `set` type hint, or convert it to a list"
@@ -122,7 +125,8 @@ def _advice_for_value(value: object) -> str:
             return "Add a `bytes` type hint, or use a custom codec"
         case Mapping():
             return "Convert it to a dict, or use a custom codec"
-        case Iterable() if not isinstance(value, enum.Enum):
-            return "Convert it to a list, or add a type hint for it"
+        # Flags and Pydantic models are iterable too.
+        case Iterable() if not isinstance(value, enum.Enum) and not hasattr(value, "model_dump"):
+            return "Convert it to a list, or use a custom codec"
         case _:
             return "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. Otherwise use plain data, such as a dict or a database record's ID"

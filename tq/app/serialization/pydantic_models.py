@@ -58,7 +58,7 @@ def iter_dumps(model: Any) -> Any:
         try:
             data = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
         except ValueError as error:
-            reason = f"Pydantic cannot serialize the model as JSON ({error}). For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
+            reason = f"Pydantic cannot serialize the model as JSON ({error}). Convert the value to plain data, or give its field a serializer. For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
             raise ConversionError(reason) from error
         yield data
 

@@ -16,6 +16,7 @@ import attrs
 
 from tq.app.serialization.error_text import format_location, short_repr, with_article
 from tq.app.serialization.json_values import Problem
+from tq.app.serialization.library_advice import library_advice
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.pydantic_models import is_model, model_contents
 
@@ -54,13 +55,17 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         is_scalar = isinstance(original, (str, int, float)) and not isinstance(original, enum.Enum)
         if is_scalar and isinstance(restored, (str, int, float)) and original == restored:
             return None
-        return Problem(
-            "",
-            f"{with_article(cls)} would be deserialized as {with_article(restored.__class__)}. Declare its actual type",
-        )
+        return _describe_class_change(cls, restored.__class__)
     if is_model(cls):  # A Pydantic model is compared by its fields and private attributes.
         return find_difference(model_contents(original), model_contents(restored))
     return None if _comparison_key(original) == _comparison_key(restored) else _describe_change(original, restored)
+
+
+def _describe_class_change(cls: type, restored_class: type) -> Problem:
+    can_be_declared = is_model(cls) or _field_names(cls) is not None or issubclass(cls, enum.Enum)
+    restored_name = with_article(restored_class)
+    advice = library_advice(cls) or ("Declare its actual type" if can_be_declared else f"Convert it to {restored_name}")
+    return Problem("", f"{with_article(cls)} would be deserialized as {restored_name}. {advice}")
 
 
 def _describe_change(original: Any, restored: Any) -> Problem:

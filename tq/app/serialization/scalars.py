@@ -16,6 +16,7 @@ from typing import Any, Final
 from tq.app.serialization.converters import LeafConverter
 from tq.app.serialization.error_text import json_type_name, short_repr
 from tq.app.serialization.json_values import ConversionError
+from tq.app.serialization.library_advice import library_advice
 from tq.errors import RemoteError
 
 
@@ -39,6 +40,8 @@ def _write_date(value: datetime.date) -> str:
 
 def _write_datetime(value: datetime.datetime) -> str:
     """Format a datetime with its UTC offset, which distinguishes the two occurrences of an hour at the end of DST."""
+    if value != value and (advice := library_advice(type(value))):  # pandas's NaT is a `datetime`.
+        raise ConversionError(f"JSON cannot represent {value!r}. {advice}")
     if value.utcoffset() is None:
         raise ConversionError(f"{value!r} has no time zone. Use a timezone-aware datetime, such as `datetime.now(UTC)`")
     return value.isoformat()

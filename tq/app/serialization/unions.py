@@ -49,6 +49,9 @@ class OptionalConverter(Converter):
     def to_json(self, value: Any) -> Any:
         return None if value is None else self._inner.to_json(value)
 
+    def coerce(self, value: Any) -> Any:
+        return None if value is None else self._inner.coerce(value)
+
     def from_json(self, data: Any) -> Any:
         return None if data is None else self._inner.from_json(data)
 
@@ -73,6 +76,25 @@ class UnionConverter(Converter):
     def to_json(self, value: Any) -> Any:
         """Serialize a value. Inside a recursive type, the result of an earlier call for the same object is reused."""
         return self._convert_memoized(self._write, value)
+
+    def coerce(self, value: Any) -> Any:
+        """Coerce a value that fits no member, unless the members would coerce it to different values."""
+        return self._convert_memoized(self._coerce, value)
+
+    def _coerce(self, value: Any) -> Any:
+        if self._accepts(value):
+            return value
+        coerced = [converter.coerce(value) for converter in self._members.values()]
+        accepted = [each for each in coerced if each is not value and self._accepts(each)]
+        is_unambiguous = accepted and all(_is_equivalent(accepted[0], other) for other in accepted[1:])
+        return accepted[0] if is_unambiguous else value
+
+    def _accepts(self, value: Any) -> bool:
+        try:
+            self.to_json(value)
+        except ConversionError:
+            return False
+        return True
 
     def _write(self, value: Any) -> Any:
         """Serialize a value by trying each type in the union, and checking that the data reads back unchanged.
