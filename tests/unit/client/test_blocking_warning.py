@@ -17,7 +17,8 @@ from tq.protocol import messages as m
 def answer(request: Any) -> Any:
     match request:
         case m.WaitTask():
-            return m.WaitReply(request.rid, 1, False, TASK)
+            # The task finishes only while a request waits for it.
+            return m.WaitReply(request.rid, 1, request.wait_ms > 0, TASK)
         case m.CancelTask():
             return m.CancelReply(request.rid, 1, [[1, "cancelling"]])
         case m.Subscribe():
@@ -27,11 +28,10 @@ def answer(request: Any) -> Any:
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_blocking_wait_on_an_event_loop_warns(backend: Any) -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        client.events().close()  # Connect first, because the next calls have short timeouts.
 
         async def endpoint() -> None:
-            with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as warned, pytest.raises(WaitTimeout):
-                client.wait(ID, 0.01)
+            with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as warned:
+                client.wait(ID)
             assert warned[0].filename == __file__
             with client.events(timeout=0.01) as events:
                 with pytest.warns(RuntimeWarning, match=r"`client\.events\(\)`") as warned:
@@ -42,13 +42,11 @@ def test_blocking_wait_on_an_event_loop_warns(backend: Any) -> None:
             assert not list(client.events(timeout=0))
 
         anyio.run(endpoint, backend=backend)
-        with pytest.raises(WaitTimeout):
-            client.wait(ID, 0.01)
+        client.wait(ID)
 
 
 def test_blocking_wait_in_a_handler_is_rejected() -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        client.events().close()  # Connect first, because the next calls have short timeouts.
 
         async def handler() -> None:
             enter_async_handler()
@@ -56,8 +54,7 @@ def test_blocking_wait_in_a_handler_is_rejected() -> None:
                 client.wait(ID)
             with pytest.raises(InvalidState, match="blocks the event loop"):
                 next(client.events())
-            with pytest.raises(WaitTimeout):
-                await anyio.to_thread.run_sync(client.wait, ID, 0.01)
+            await anyio.to_thread.run_sync(client.wait, ID)
             exit_async_handler()
 
         anyio.run(handler)

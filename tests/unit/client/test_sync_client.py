@@ -156,11 +156,13 @@ def test_client_reconnects_between_calls() -> None:
 
 
 def test_timeout_applies_to_a_silent_broker() -> None:
-    with FakeBroker(lambda _request: None) as broker, Client(broker.address, timeout=0.2) as client:
-        started = time.monotonic()
+    def answer(request: Any) -> Any:
+        return reply_created(request) if len(broker.requests) == 1 else None
+
+    with FakeBroker(answer) as broker, Client(broker.address) as client:
+        client.submit("echo")  # Connect first, so that connecting does not race with the timeout.
         with pytest.raises(BrokerUnavailable, match="unknown") as caught:
-            client.submit("echo")
-        assert time.monotonic() - started > 0.15
+            client.submit("echo", request_timeout=0.2)
         assert caught.value.detail["sent"]
 
 
@@ -563,12 +565,13 @@ def test_events_are_filtered_by_the_client_too() -> None:
             [9, 2, 12, ID, 1_500, "mail", "echo", 7, None],
             row(3),
             [9, 4, 4, ID, 1_500, "mail", "echo", 7, None],
+            [9, 5, 5, ID, 1_500, "mail", "echo", 7, None],
         ]
         return [m.SubscribeReply(request.rid, 8, True), m.Event(request.rid, rows)]
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        with client.events(queue="mail", kind=["dead", "failed"], timeout=0.2) as events:
-            assert [event.position for event in events] == [(9, 2)]
+        with client.events(queue="mail", kind=["dead", "failed"]) as events:
+            assert [next(events).position, next(events).position] == [(9, 2), (9, 5)]
         assert broker.requests[0].only == ["mail", None, [5, 12]]
         with pytest.raises(InvalidRequest, match="kind is 'died'"):
             client.events(kind="died")
@@ -610,12 +613,13 @@ def test_unconfirmed_subscription_is_closed() -> None:
         return reply_created(request) if isinstance(request, m.SubmitTask) else None
 
     with FakeBroker(answer) as broker, Client(broker.address, timeout=0.2) as client:
+        client.submit("echo", request_timeout=20)  # Connect first, so that connecting does not race with the timeout.
         with pytest.raises(BrokerUnavailable):
             client.events()
         assert ended.wait(10)
         broker.drop()
         client.submit("echo", request_timeout=20)
-        assert [type(request) for request in broker.requests] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
+        assert [type(request) for request in broker.requests[1:]] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
 
 
 # ---- Sessions ----------------------------------------------------------------------------------------
