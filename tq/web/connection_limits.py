@@ -9,7 +9,6 @@ must be the side that closes it. Otherwise a request occasionally races with the
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -18,8 +17,6 @@ from tq import limits
 
 REQUEST_TIMEOUT_S: Final = limits.HELLO_TIMEOUT_MS / 1000
 """The time allowed for sending a request. It is checked periodically, so up to twice this time may pass."""
-KEEP_ALIVE_S: Final = 620
-"""How long an idle connection stays open. Most load balancers keep one for a minute, and Google's for ten."""
 
 
 class LimitedHttpProtocol(H11Protocol):
@@ -87,7 +84,7 @@ class LimitedHttpProtocol(H11Protocol):
         self._idle_connections[self] = None
 
     @property
-    def _is_request_due(self) -> bool:
+    def is_request_due(self) -> bool:
         """Whether the server is waiting for the client to send or complete a request.
 
         ``cycle`` is Uvicorn's object for the latest request, or None before the first one. A connection that is idle
@@ -103,7 +100,7 @@ class LimitedHttpProtocol(H11Protocol):
         a sentinel that matches no cycle.
         """
         self._timeout_check = self.loop.call_later(
-            REQUEST_TIMEOUT_S, self._check_timeout, self.cycle if self._is_request_due else self
+            REQUEST_TIMEOUT_S, self._check_timeout, self.cycle if self.is_request_due else self
         )
 
     def _check_timeout(self, previous_cycle: object) -> None:
@@ -112,12 +109,7 @@ class LimitedHttpProtocol(H11Protocol):
         Uvicorn creates a new ``cycle`` object for each request, and ``previous_cycle`` is the one from the previous
         check. It is a sentinel that matches no cycle if the server was not waiting for a request then.
         """
-        if previous_cycle is self.cycle and self._is_request_due:
+        if previous_cycle is self.cycle and self.is_request_due:
             self.transport.abort()
         else:
             self._schedule_timeout_check()
-
-
-def create_protocol_factory() -> Any:
-    """Return the factory that one Uvicorn server calls for each connection, in place of its protocol class."""
-    return partial(LimitedHttpProtocol, {}, {})  # The sets of new and of idle connections, which all connections share.

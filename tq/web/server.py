@@ -37,8 +37,8 @@ from tq.web.api.http import HttpApi, build_error_response, build_routing_error, 
 from tq.web.api.tasks import is_id
 from tq.web.certificates import create_reloading_context
 from tq.web.client_pool import ClientFactory, ClientPool
-from tq.web.connection_limits import KEEP_ALIVE_S, create_protocol_factory
 from tq.web.csrf import CsrfGuard
+from tq.web.http_protocol import KEEP_ALIVE_S, create_protocol_factory
 from tq.web.login import LoginCookies
 from tq.web.proxies import ALLOW_IPS_VARIABLE, ForwardedHeadersMiddleware, TrustedProxies
 from tq.web.ui import pages

@@ -11,7 +11,7 @@ import uvicorn
 from uvicorn.server import ServerState
 
 from tq import limits
-from tq.web import connection_limits
+from tq.web import connection_limits, http_protocol
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 
@@ -75,8 +75,8 @@ class Server:
         config = uvicorn.Config(
             _answer,
             log_config=None,
-            http=connection_limits.create_protocol_factory(),
-            timeout_keep_alive=connection_limits.KEEP_ALIVE_S,
+            http=http_protocol.create_protocol_factory(),
+            timeout_keep_alive=http_protocol.KEEP_ALIVE_S,
         )
         config.load()
         self._new: Any = config.http_protocol_class
@@ -150,7 +150,7 @@ def test_keep_alive_outlasts_load_balancers(server: Server) -> None:
     assert not transport.is_cut
     visitor.data_received(REQUEST)
     server.loop.run()
-    server.loop.pass_(connection_limits.KEEP_ALIVE_S)
+    server.loop.pass_(http_protocol.KEEP_ALIVE_S)
     assert transport.is_cut
 
 
@@ -168,3 +168,10 @@ def test_oldest_idle_connection_is_evicted(server: Server, monkeypatch: pytest.M
         contexts.append(server.connect())
         ask(contexts[-1][0])
     assert [transport.is_cut for _visitor, transport in contexts] == [False, True, False], "the first has asked again"
+
+
+def test_changed_uvicorn_is_used_without_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_protocol.CONNECTION_LIMITS, "result", None)
+    monkeypatch.delattr(connection_limits.H11Protocol, "timeout_keep_alive_handler")
+    with pytest.warns(RuntimeWarning, match="timeout_keep_alive_handler"):
+        assert http_protocol.create_protocol_factory() == "h11"

@@ -15,7 +15,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
-from celery import signals
+from celery import Celery, signals
+from celery.schedules import crontab
+
+from tq.runtime.capability import Capability
 
 HEADER: Final = "tq_beat"
 SLUG: Final = "sentry-monitor-slug"
@@ -67,15 +70,33 @@ def prepare_headers(headers: dict[str, Any], entry: Any, own: Collection[str]) -
 def _build_monitor(entry: Any) -> dict[str, Any] | None:
     """Return the Sentry monitor that Celery's own scheduler would use for the entry, if any."""
     integration = _get_sentry_integration()
-    if integration is None:
+    if integration is None or not SENTRY_MONITORS.is_available():
         return None
+    return _describe_monitor(entry.name, entry.schedule, entry.app, integration.exclude_beat_tasks)
+
+
+def _describe_monitor(name: str, schedule: Any, app: Celery, excluded: list[str] | None) -> dict[str, Any] | None:
+    """Convert a schedule with Sentry's private functions, so that the monitor is the same with either scheduler."""
     from sentry_sdk.integrations.celery.beat import _get_monitor_config
     from sentry_sdk.utils import match_regex_list
 
-    if match_regex_list(entry.name, integration.exclude_beat_tasks):
+    if match_regex_list(name, excluded):
         return None
-    config = _get_monitor_config(entry.schedule, entry.app, entry.name)
-    return {SLUG: entry.name, CONFIG: {**config, "timezone": str(config["timezone"])}} if config else None
+    config = _get_monitor_config(schedule, app, name)
+    return {SLUG: name, CONFIG: {**config, "timezone": str(config["timezone"])}} if config else None
+
+
+def _probe_sentry_monitors() -> bool:
+    app = Celery(set_as_current=False, fixups=[])
+    monitor = _describe_monitor("probe", crontab(minute=5, app=app), app, None)
+    return monitor is not None and monitor[CONFIG]["schedule"]["value"] == "5 * * * *"
+
+
+SENTRY_MONITORS: Final = Capability(
+    "create Sentry cron monitors for Celery's schedules",
+    "Scheduled tasks run without checking in.",
+    _probe_sentry_monitors,
+)
 
 
 def _get_sentry_integration() -> Any:

@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import copy
 from typing import Any, Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric, Summary
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info, Metric, Summary
 from prometheus_client.samples import Sample
 
+from tq.runtime.capability import Capability
 from tq.worker.logger import get_log
 
 STORED_IN_FILES: Final = (Counter, Gauge, Histogram, Summary)
@@ -24,6 +25,7 @@ class Scrape:
         self._collectors = collectors
         self._registry = registry
         self._sample_names = sample_names
+        self._can_list_collectors = COLLECTOR_LIST.is_available()
 
     def restricted_registry(self, names: Iterable[str]) -> Scrape:
         """Return a scrape of only the samples that a request lists in its ``name[]`` parameters."""
@@ -38,7 +40,8 @@ class Scrape:
         collectors.
         """
         names: set[str] = set()
-        for collector in (*self._collectors, *_list_collectors(self._registry)):
+        registered = _list_collectors(self._registry) if self._can_list_collectors else [self._registry]
+        for collector in (*self._collectors, *registered):
             # Skip a collector whose metrics were already read from the files. Collecting takes a lock that all metrics
             # share. If a handler forked at that moment, its child would block forever on its first metric.
             if type(collector) in STORED_IN_FILES and all(family.name in names for family in collector.describe()):
@@ -65,6 +68,18 @@ class Scrape:
 def _list_collectors(registry: CollectorRegistry) -> list[Any]:
     """Return the collectors of a registry, which has no public way to list them, and one for its target metadata."""
     return [registry.restricted_registry(["target_info"]), *list(vars(registry)["_collector_to_names"])]
+
+
+def _probe_collector_list() -> bool:
+    registry = CollectorRegistry()
+    return Info("probe", "A probe", registry=registry) in _list_collectors(registry)
+
+
+COLLECTOR_LIST: Final = Capability(
+    "read the application's Prometheus collectors separately",
+    "A faulty collector hides the later ones, and a process that a task forks during a scrape can block on a metric.",
+    _probe_collector_list,
+)
 
 
 def _make_encodable(sample: Sample) -> Sample:

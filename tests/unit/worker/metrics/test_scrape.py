@@ -7,7 +7,7 @@ from typing import Any
 from prometheus_client import CollectorRegistry, Counter, Gauge, Info, generate_latest
 from prometheus_client.core import GaugeMetricFamily
 
-from tq.worker.metrics.scrape import Scrape
+from tq.worker.metrics.scrape import COLLECTOR_LIST, Scrape
 
 
 def read_samples(scrape: Any) -> list[str]:
@@ -55,3 +55,11 @@ def test_values_that_the_files_report_are_not_read_again() -> None:
     Gauge("size", "Size", registry=files).set(3)
     Gauge("size", "Size", registry=registry).set_function(record_read)
     assert (read_samples(Scrape([files], registry)), reads) == (["size 3.0"], [])
+
+
+def test_registry_is_read_as_a_whole_if_its_collectors_cannot_be_listed(monkeypatch) -> None:
+    monkeypatch.setattr(COLLECTOR_LIST, "result", False)
+    registry = CollectorRegistry()
+    Gauge("size", "Size", registry=registry).set(3)
+    opaque_registry = registry.restricted_registry(["size"])
+    assert read_samples(Scrape([], opaque_registry)) == ["size 3.0"]
