@@ -8,6 +8,8 @@ DOCS := $(VENV)/docs
 INSTALLED := $(VENV)/.installed
 INSTALLED_TQ := $(VENV)/.installed-tq
 INSTALLED_SDKS := $(VENV)/.installed-sdks
+CONSTRAINTS := deploy/constraints.txt
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS)
 MINUTES ?= 10
 NODES ?= 1
 SEED ?=
@@ -41,29 +43,9 @@ SLOW_MARKERS := slow or hypothesis
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-compat test-release test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers kubernetes manifests celery-guide platforms release clean
 
-help:  ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-
-install: $(INSTALLED)  ## create .venv, and install tq and the development tools
-
-$(BIN)/python:
-	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
-	@$(PYTHON) -m venv $(VENV)
-
-# The development tools are many times as large as tq, so the targets that only run tq do not install them.
-$(INSTALLED_TQ): pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
-	@touch $@
-
-$(INSTALLED): pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
-	@touch $@ $(INSTALLED_TQ)
-
-$(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement $<
-	@touch $@
+## Run tq
+.PHONY: demo cluster cluster-up cluster-down
 
 demo: $(INSTALLED_TQ)  ## index the standard library on three brokers while a worker and the leader are killed
 	$(BIN)/python -m cluster.demo
@@ -76,6 +58,33 @@ cluster-up: $(INSTALLED_TQ)  ## start three nodes in the background, and wait un
 
 cluster-down: $(INSTALLED_TQ)  ## stop the three nodes
 	@$(BIN)/python -m cluster.up --down
+
+## Develop
+.PHONY: help install check format docs clean
+
+help:  ## list the targets
+	@awk -F ':.*## ' '/^## / { printf "\n%s\n", substr($$0, 4) } /^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+install: $(INSTALLED)  ## create .venv, and install tq and the development tools
+
+check: $(INSTALLED)  ## check types, lint rules and formatting
+	$(BIN)/python -m mypy
+	$(BIN)/python -m ruff check .
+	$(BIN)/python -m ruff format --check .
+
+format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
+	$(BIN)/python -m ruff check --fix .
+	$(BIN)/python -m ruff format .
+
+docs: $(DOCS)/.installed  ## build the documentation site in build/docs/site; fails on broken links
+	$(DOCS)/bin/python docs/site/build.py
+	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
+
+clean:  ## remove the virtual environment, build output and tool caches
+	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+## Test
+.PHONY: test test-slow test-worker test-compat test-release test-all
 
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
 	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
@@ -95,29 +104,31 @@ test-release: $(INSTALLED) $(INSTALLED_SDKS)  ## run the tests that CI leaves ou
 
 test-all: test test-slow test-release test-compat  ## run every test
 
-check: $(INSTALLED)  ## check types, lint rules and formatting
-	$(BIN)/python -m mypy
-	$(BIN)/python -m ruff check .
-	$(BIN)/python -m ruff format --check .
+## Search for faults
+.PHONY: sim combinations torture soak powerloss mutants
 
-format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
-	$(BIN)/python -m ruff check --fix .
-	$(BIN)/python -m ruff format .
+sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
+	$(BIN)/python -m tests.simulation.cluster --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
+		$(addprefix --kind ,$(KIND))
 
-pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
-	$(BIN)/python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md
-	$(BIN)/python -m tests.tools.docs.protocol_vectors
-	$(BIN)/python -m tests.tools.docs.protoset
-	$(BIN)/python -m tests.tools.docs.state_diagram
+combinations: $(INSTALLED)  ## run durable operations under random combinations of circumstances [MINUTES=10] [SEED=number]
+	$(BIN)/python -m tests.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-docs: $(DOCS)/.installed  ## build the documentation site in build/docs/site; fails on broken links
-	$(DOCS)/bin/python docs/site/build.py
-	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
+torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
+	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
+		$(if $(HOSTS),--hosts)
 
-$(DOCS)/.installed: docs/site/requirements.txt
-	@test -x $(DOCS)/bin/python || $(PYTHON) -m venv $(DOCS)
-	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
-	@touch $@
+soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MINUTES=10] [NODES=3] [RATE=tasks per second]
+	$(BIN)/python -m tests.tools.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
+
+powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
+	$(BIN)/python -m tests.system.powerloss
+
+mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10]
+	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES)
+
+## Measure
+.PHONY: bench bench-peers
 
 bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/reference/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/reference/performance.md
@@ -128,25 +139,28 @@ bench-peers:  ## compare tq with other systems and update docs/reference/perform
 	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
 	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --output docs/reference/performance.md
 
-torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
-	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
-		$(if $(HOSTS),--hosts)
+## Regenerate files
+.PHONY: pages manifests constraints
 
-sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
-	$(BIN)/python -m tests.simulation.cluster --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
-		$(addprefix --kind ,$(KIND))
+pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
+	$(BIN)/python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md
+	$(BIN)/python -m tests.tools.docs.protocol_vectors
+	$(BIN)/python -m tests.tools.docs.protoset
+	$(BIN)/python -m tests.tools.docs.state_diagram
 
-combinations: $(INSTALLED)  ## run durable operations under random combinations of circumstances [MINUTES=10] [SEED=number]
-	$(BIN)/python -m tests.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; needs helm
+	$(BIN)/python -m tests.system.deploy.kubernetes.manifests
 
-soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MINUTES=10] [NODES=3] [RATE=tasks per second]
-	$(BIN)/python -m tests.tools.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
+constraints: $(INSTALLED)  ## pin the newest allowed version of every dependency in deploy/constraints.txt
+	$(BIN)/python -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-annotate \
+		--custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) \
+		pyproject.toml tests/integration/language_models/requirements.txt
 
-mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10]
-	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES)
+## Release
+.PHONY: test-bounds containers kubernetes celery-guide platforms release
 
-powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
-	$(BIN)/python -m tests.system.powerloss
+test-bounds: $(INSTALLED)  ## test tq with the lowest and with the newest allowed versions of its dependencies
+	$(BIN)/python -m tests.tools.dependency_bounds
 
 containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
 	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
@@ -154,18 +168,35 @@ containers: $(INSTALLED)  ## build the image and test deploy/ in containers; nee
 kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/operations/kubernetes.md
 	TQ_KUBERNETES=1 $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/kubernetes
 
-manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; needs helm
-	$(BIN)/python -m tests.system.deploy.kubernetes.manifests
-
 celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both tq and Redis; needs redis-server
 	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/integration/celery_guide
 
 platforms: $(INSTALLED)  ## check types and the availability of wheels for macOS and Windows
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check uv
 	$(BIN)/python -m tests.tools.platforms
 
 release: $(INSTALLED)  ## build the packages in dist/, test them with each supported Python version, and run the tests that CI leaves out
 	$(BIN)/python -m tests.tools.release
 
-clean:  ## remove the virtual environment, build output and tool caches
-	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+# The environments that the targets above need.
+
+$(BIN)/python:
+	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
+	@$(PYTHON) -m venv $(VENV)
+
+# The development tools are many times as large as tq, so the targets that only run tq do not install them.
+$(INSTALLED_TQ): pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) --editable .
+	@touch $@
+
+$(INSTALLED): pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) --editable '.[dev]'
+	@touch $@ $(INSTALLED_TQ)
+
+$(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTALLED)
+	$(INSTALL) --requirement $<
+	@touch $@
+
+$(DOCS)/.installed: docs/site/requirements.txt
+	@test -x $(DOCS)/bin/python || $(PYTHON) -m venv $(DOCS)
+	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@

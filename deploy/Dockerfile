@@ -9,8 +9,8 @@ FROM ${BASE} AS build
 WORKDIR /src
 # Install the dependencies first, so that this layer stays cached when only tq's code changes.
 COPY pyproject.toml README.md LICENSE ./
-COPY deploy/hatch_build.py deploy/
-RUN python3 -m venv /opt/tq && mkdir tq && touch tq/__init__.py && /opt/tq/bin/pip install --no-cache-dir '.[certs]'
+COPY deploy/constraints.txt deploy/hatch_build.py deploy/
+RUN python3 -m venv /opt/tq && mkdir tq && touch tq/__init__.py && /opt/tq/bin/pip install --no-cache-dir --constraint deploy/constraints.txt '.[certs]'
 COPY tq tq
 ARG TQ_REVISION
 RUN /opt/tq/bin/pip install --no-cache-dir --no-deps --force-reinstall .

@@ -91,6 +91,12 @@ def test_bounds_allow_the_installed_versions(application: str) -> None:
     assert actual == []
 
 
+def test_constraints_pin_every_dependency_within_its_bounds() -> None:
+    lines = (ROOT / "deploy" / "constraints.txt").read_text("utf-8").splitlines()
+    pinned = dict(line.split()[0].split("==") for line in lines if not line.startswith("#"))
+    assert [need for need in REQUIREMENTS if pinned.get(need.name, "0") not in need.specifier] == []
+
+
 @pytest.mark.skipif("TQ_RESOLVE" not in os.environ, reason="TQ_RESOLVE=1 asks the package index")
 @pytest.mark.parametrize("project", [".", "./deploy/client[worker]"])
 @pytest.mark.parametrize("application", INSTALLED)

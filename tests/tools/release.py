@@ -132,7 +132,9 @@ def main() -> None:
             try_out(python, archive, client, version)
         run_worker_tests(python)
     # With CI set, a test that lacks a program fails instead of being skipped.
-    subprocess.run(["make", "test-release", "test-compat", "RETRY=1", "QUICK=", "CI=true"], cwd=ROOT, check=True)
+    subprocess.run(
+        ["make", "test-bounds", "test-release", "test-compat", "RETRY=1", "QUICK=", "CI=true"], cwd=ROOT, check=True
+    )
     sums = [f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n" for archive in [*archives, client]]
     (DIST / "SHA256SUMS").write_text("".join(sums))
     print(f"{revision()} is {version}: {DIST}")
