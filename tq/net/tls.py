@@ -5,13 +5,19 @@ from __future__ import annotations
 import socket
 import ssl
 from contextlib import suppress
-from typing import Any, Final
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
 
 from tq.errors import ConfigError
 from tq.model import verify_codes
 from tq.protocol.addresses import Address, format_address
 from tq.protocol.frames import WEB_SERVER_MESSAGE
 from tq.util import user_files
+
+if TYPE_CHECKING:
+    _SocketBase = ssl.SSLSocket
+else:
+    _SocketBase = object
 
 UNTRUSTED_CA: Final = (
     "is not signed by a trusted CA. Specify the cluster's CA certificate with ca_file=, TQ_CA_FILE or --ca-file"
@@ -40,8 +46,8 @@ PEER_PORT_ALERT: Final = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 """The alert that the peer port sends after the handshake, because only nodes must present a certificate."""
 
 
-class TlsSocket(ssl.SSLSocket):
-    """An SSL socket that raises BlockingIOError when it would block, like a plain socket."""
+class TlsSocket(_SocketBase):
+    """A mixin that makes an SSL socket raise BlockingIOError when it would block, like a plain socket."""
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         """Receive like a plain non-blocking socket, which raises BlockingIOError if no data is available yet.
@@ -60,12 +66,18 @@ class TlsSocket(ssl.SSLSocket):
                 "this port is for connections between brokers. Connect to the broker's node.listen address instead"
             ) from None
 
-    def send(self, data: Any, flags: int = 0) -> int:
+    def send(self, data: Any, flags: int = 0, *args: Any, **kwargs: Any) -> int:
         """Send like a plain non-blocking socket, which raises BlockingIOError if it cannot accept data yet."""
         try:
-            return super().send(data, flags)
+            return super().send(data, flags, *args, **kwargs)  # gevent adds a timeout.
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
+
+
+@cache
+def _derive_socket_class(base: type[ssl.SSLSocket]) -> type[ssl.SSLSocket]:
+    """Return the client's socket class. gevent replaces ``ssl.SSLSocket``, possibly after this module's import."""
+    return type("TlsSocket", (TlsSocket, base), {})
 
 
 class ClientTls:
@@ -110,7 +122,7 @@ def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContex
         context = ssl.create_default_context(cadata=certificates)
     except ssl.SSLError as error:
         raise ConfigError(f"the CA file {ca_file} contains no PEM certificate") from error
-    context.sslsocket_class = TlsSocket
+    context.sslsocket_class = _derive_socket_class(ssl.SSLSocket)
     return context
 
 
