@@ -53,7 +53,7 @@ from tq.system import Clock
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
 from tq.worker.attempts.batch import create_batch, latest, split_outcome
 from tq.worker.attempts.charges import AttemptCharges
-from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
+from tq.worker.attempts.failure import INTERRUPTED, PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
 from tq.worker.attempts.missing_options import MissingOptions
@@ -469,7 +469,7 @@ class AttemptTracker:
         if self.observer is not None:
             self.observer.on_finished(attempt, kind, now_ms - attempt.started_ms)
         if attempt.stop_reason is not None:
-            self._notify_if_overdue(attempt)
+            self._notify_stopped(attempt)
             self._watch_open_steps(attempt)
         # No outcome will carry this attempt's last log lines, so they are sent separately.
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
@@ -572,13 +572,17 @@ class AttemptTracker:
         will_retry = failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
         self._notify(attempt, failure.error.type, failure.error.message, will_retry=will_retry)
 
-    def _notify_if_overdue(self, attempt: RunningAttempt) -> None:
-        """Pass a timeout or missed deadline to ``on_failure``."""
+    def _notify_stopped(self, attempt: RunningAttempt) -> None:
+        """Pass a timeout, a missed deadline, a cancellation or a lost lease to ``on_failure``."""
         if attempt.stop_reason is StopReason.TIMEOUT:
             message = f"the attempt exceeded its timeout of {(attempt.timeout_ms or 0) / 1000:g} s"
             self._notify(attempt, TIMED_OUT, message, will_retry=not is_last_attempt(attempt.context))
         elif attempt.stop_reason is StopReason.DEADLINE:
             self._notify(attempt, PAST_DEADLINE, "the task's deadline passed while it was running", will_retry=False)
+        elif attempt.stop_reason is StopReason.CANCEL:
+            self._notify(attempt, INTERRUPTED, attempt.stop_reason.value, will_retry=False)
+        elif attempt.stop_reason is StopReason.LOST:
+            self._notify(attempt, INTERRUPTED, attempt.stop_reason.value, will_retry=None)
 
     def _notify(self, attempt: RunningAttempt, type_: str, message: str, *, will_retry: bool | None) -> None:
         """Pass a failed attempt to the ``on_failure`` callback, through which error-reporting middleware learns of it.
@@ -732,4 +736,4 @@ class AttemptTracker:
         self._log_event("handler did not stop and still occupies its slot", fields)
         for name in self._watch_open_steps(attempt):
             self._log_event(STEP_OUTLIVED_EVENT, {**fields, "step": name, "hint": STEP_OUTLIVED_HINT})
-        self._notify_if_overdue(attempt)
+        self._notify_stopped(attempt)
