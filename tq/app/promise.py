@@ -26,7 +26,7 @@ from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
 from tq.client.operations.promises import Settled
 from tq.client.sync_client import Client
-from tq.errors import InvalidState
+from tq.errors import InvalidRequest, InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
@@ -136,7 +136,7 @@ class Promise(CopiedByReference, Generic[R]):
         Args:
             key: The key that is passed to ``task`` and ``complete``.
         """
-        return self._task.handle(promise_id(self.queue, self.name, key))
+        return self._task.handle(promise_id(self.queue, self.name, _check_key(key)))
 
     def complete(self, key: str, result: R) -> bool:
         """Supply the value to every task that is waiting for this key, or that waits for it later.
@@ -236,12 +236,18 @@ class _PromiseTask(BoundTask[..., Any]):
 
     def with_key(self, key: str) -> _PromiseTask:
         """Return a copy whose ID is derived from ``key``, so that all callers with that key share one promise."""
-        id = promise_id(self.queue, self.name, key)
+        id = promise_id(self.queue, self.name, _check_key(key))
         # ``chosen`` holds the task's options. The ID is only a hash, so a header preserves the key itself.
         headers = {**self.chosen["headers"], PROMISE_KEY_HEADER: key}
         return _PromiseTask(
             self.app, self.definition, {**self.chosen, "id": to_text(id), "headers": headers}, self._promise
         )
+
+
+def _check_key(key: object) -> str:
+    if not isinstance(key, str):
+        raise InvalidRequest.of("key", key, "must be a string, such as `str(order_id)`")
+    return key
 
 
 def _question_of(promise: Promise[Any], key: str | None) -> BoundTask[..., Any]:
