@@ -1,0 +1,45 @@
+"""The warning about writes that an outbox cannot store, and that a rollback therefore does not undo."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from tq.client.operations.outbox import current_outbox, use_outbox
+
+T = TypeVar("T")
+
+IMMEDIATE_WRITES: Final = frozenset({
+    "complete", "fail", "settle", "resolve", "run_again",
+    "cancel", "cancel_many", "cancel_where", "retry", "retry_many", "retry_where",
+    "purge", "purge_many", "purge_where", "stop_job",
+    "pause", "resume", "set_queue", "remove_hooks", "drain_worker",
+    "set_cron", "set_cron_spec", "remove_cron", "pause_cron", "resume_cron", "run_cron",
+    "set_limit", "unset_limit", "pause_limit", "resume_limit",
+    "create_key", "revoke_key", "rotate_key",
+    "transfer_leadership", "add_node", "remove_node", "replace_node",
+})  # fmt: skip
+"""The client methods that change the cluster immediately, even while an outbox is active.
+
+``signal`` raises instead. ``publish`` and ``update_key_values`` are not listed, because Celery sends its events and
+progress reports through them, which are meant to be visible before the commit.
+"""
+
+
+def warn_if_bypassing_outbox(method: str) -> bool:
+    """Log a warning and return True if this client method would write outside the caller's outbox transaction."""
+    if method not in IMMEDIATE_WRITES or current_outbox() is None:
+        return False
+    logging.getLogger("tq.client.outbox").warning(
+        "tq: `%s()` was called inside a transaction with an outbox. The outbox stores only tasks, so this call takes "
+        "effect immediately, and a rollback does not undo it. Call it after the commit, or submit a task that calls it.",
+        method,
+    )
+    return True
+
+
+def call_without_outbox(call: Callable[[], T]) -> T:
+    """Make a client call that has already been warned about."""
+    with use_outbox(None):
+        return call()
