@@ -84,7 +84,7 @@ def require_limits(
         if context.charges is not None:
             charges = charges_of(context)
             present = [use.name for use in charges.task_charge.uses]
-            charges.declared, charges.holds_slot = declared.samples, not declared.slot_names.isdisjoint(present)
+            charges.declared = declared.samples
         if absent := declared.bind(args, kwargs, skipped=present):
             missing += to_uses(absent)
     if missing:
@@ -107,4 +107,9 @@ def note_child(context: Context, child_limits: CallLimits | None, fields: Mappin
         charges_of(context).holds_slot = True
     elif child_limits is not None and context.charges is not None:
         charges = charges_of(context)
-        charges.holds_slot |= any(use.name in child_limits.slot_names for use in charges.task_charge.uses)
+        # A limit is absent if its key depends on an earlier task's result, so that key may be the same.
+        child_keys = {use.name: use.key for use in fields["limits"]}
+        charges.holds_slot |= any(
+            use.name in child_limits.slot_names and child_keys.get(use.name, use.key) == use.key
+            for use in charges.task_charge.uses
+        )

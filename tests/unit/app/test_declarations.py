@@ -321,6 +321,24 @@ def test_waiting_parent_frees_the_slot_that_its_child_needs(broker, is_named):
     assert parent.submit().result(timeout=2) == ["a", "b"]
 
 
+@pytest.mark.parametrize("child_key", [None, "globex"], ids=["no limit", "another key"])
+def test_short_wait_keeps_a_slot_that_the_child_does_not_need(broker, child_key):
+    app, events = App(), []
+    slots = app.limit("slots", concurrency=1)
+    child = declare(app, delay=1, limits=[slots.per(child_key)] if child_key else [])
+
+    @app.durable_task(name="parent", limits=[slots.per("acme")])
+    async def parent() -> None:
+        events.append("read")
+        await child.task()
+        events.append("write")
+
+    start(broker, parent)
+    for handle in parent.submit_many([()] * 2):
+        handle.result()
+    assert events == ["read", "write"] * 2
+
+
 @pytest.mark.parametrize("caller", ["task", "step", "batch"])
 def test_resume_wakes_the_calls_that_paused_the_limit(broker, caller):
     app, is_rejected = App(), True
