@@ -476,7 +476,7 @@ class WorkerCore:
         self.session = self._next_session_id
         self._schedule_declarer.on_session_opened()
         self.registration = reply
-        self.claimer.on_session_opened()
+        self.claimer.on_session_opened(reply.lease_ms)
         self.statistics.sessions += 1
         self._log_event("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
 

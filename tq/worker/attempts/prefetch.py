@@ -13,8 +13,8 @@ Invariants:
   exactly one thread gets it.
 - The broker does not prefetch a task that another worker is waiting for, or one whose start time matters, such as a
   task with a deadline or a short timeout.
-- A task with named limits never starts after ``HOLD_MS_MAX``, even if the event loop is too busy to release it or to
-  receive a recall (``statemachine/limits/prefetch.py``).
+- No task starts after ``HOLD_MS_MAX``, even if the event loop has not released it yet. The process may have been frozen
+  for longer than the lease, or have missed a recall (``statemachine/limits/prefetch.py``).
 
 A configured prefetch count, as in other task queues, was rejected because it suits some tasks and becomes harmful when
 the mix changes. Using the duration of finished tasks was rejected because one long task among many short ones says
@@ -115,8 +115,7 @@ class PrefetchQueue:
             if entry is None:  # The attempt was released or cancelled, which leaves its entry in the heap.
                 continue
             since_ms, attempt = entry
-            is_overdue = attempt.context.charges is not None and now_ms - since_ms >= HOLD_MS_MAX
-            if not is_overdue and self._by_fence.pop(fence, None) is not None:
+            if now_ms - since_ms < HOLD_MS_MAX and self._by_fence.pop(fence, None) is not None:
                 return attempt
         return None
 

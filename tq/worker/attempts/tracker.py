@@ -331,12 +331,12 @@ class AttemptTracker:
             if attempt is not None and self.observer is not None:
                 self.observer.on_granted(attempt, wait_ms)
 
-    def release_grants(self, grants: list[GrantRow]) -> None:
+    def release_grants(self, grants: list[GrantRow], *, are_prefetched: bool = False) -> None:
         """Return tasks that the broker has just leased to this worker (``grants``) to their queues, without running
         them.
         """
-        # Only UNSTARTED refunds named limits. Every broker that has them supports it.
-        outcome = UNSTARTED if any(grant.limits for grant in grants) else RELEASE
+        # Only UNSTARTED refunds named limits. Every broker that has them, or that prefetches, supports it.
+        outcome = UNSTARTED if are_prefetched or any(grant.limits for grant in grants) else RELEASE
         for spec, grant in zip(parse_each([grant.spec for grant in grants]), grants, strict=True):
             attempt = self._create_attempt(spec, grant)
             if attempt is not None:

@@ -27,7 +27,7 @@ from tq.protocol.grants import GrantRow, decode_grants
 from tq.protocol.outcomes import OutcomeItem
 from tq.protocol.peer import build_claim_recall
 from tq.system import Clock, Random
-from tq.worker.attempts.prefetch import PrefetchQueue
+from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.attempts.tracker import AttemptTracker
 from tq.worker.session.retransmit import RetransmitQueue
@@ -44,6 +44,7 @@ class PendingClaim:
     seq: int
     max_n: int
     slots: int  # How many of the ``max_n`` tasks can start immediately.
+    created_ms: int  # None of its leases can have started earlier.
     rid: int | None = None
     sent_ms: int = 0
     is_recalled: bool = False  # The broker was asked to respond now.
@@ -82,13 +83,15 @@ class Claimer:
         self._random = random
         self._next_rid = next_rid
         self._start_move = start_move
+        self._lease_ms = 0
         self._claim_seq = 0
         self._claim: PendingClaim | None = None
         self._was_claim_full = False  # The last claim received as many tasks as it asked for.
         self._empty_claims = 0  # Consecutive claims that immediately returned nothing.
         self.backoff_until_ms = 0  # No new claim is sent before this time, after claims came back empty.
 
-    def on_session_opened(self) -> None:
+    def on_session_opened(self, lease_ms: int) -> None:
+        self._lease_ms = lease_ms
         self._claim_seq = 0
         self._claim = None
 
@@ -150,7 +153,7 @@ class Claimer:
                 self._start_move(now_ms)
                 return
             self._claim_seq += 1
-            claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
+            claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots, now_ms)
         elif claim.rid is not None:  # The claim is in flight.
             if (recall_ms := self.recall_ms()) is not None and now_ms >= recall_ms:
                 claim.is_recalled = True
@@ -206,9 +209,11 @@ class Claimer:
             self._attempts.release_grants(grants)
             return
         accepted = grants
-        if claim.may_be_outdated:
-            accepted, recalled = _split_recalled(grants, claim.slots)
-            self._attempts.release_grants(recalled)
+        # The reply may have waited in the socket while this process was frozen.
+        may_expire = self._clock.monotonic_ms() + HOLD_MS_MAX >= claim.created_ms + self._lease_ms
+        if claim.may_be_outdated or (may_expire and claim.is_prefetching):
+            accepted, recalled = _split_recalled(grants, claim.slots, only_limited=not may_expire)
+            self._attempts.release_grants(recalled, are_prefetched=True)
         self._attempts.accept_grants(accepted)
         # Record how long each task was queued, for the metrics.
         if reply.waits_ms is not None:
@@ -232,10 +237,10 @@ class Claimer:
             self.backoff_until_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
 
 
-def _split_recalled(grants: list[GrantRow], slots: int) -> tuple[list[GrantRow], list[GrantRow]]:
-    """Split a claim's grants before the first one that is prefetched and has named limits."""
+def _split_recalled(grants: list[GrantRow], slots: int, *, only_limited: bool) -> tuple[list[GrantRow], list[GrantRow]]:
+    """Split a claim's grants before the first one that is prefetched and, with ``only_limited``, has named limits."""
     for index, grant in enumerate(grants):
         slots -= grant.batch in (None, grant.fence)  # The items of a batch share one slot.
-        if slots < 0 and grant.limits is not None:
+        if slots < 0 and (grant.limits is not None or not only_limited):
             return grants[:index], grants[index:]
     return grants, []

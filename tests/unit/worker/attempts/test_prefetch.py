@@ -333,3 +333,26 @@ def test_draining_worker_returns_late_grants_with_named_limits_for_a_refund() ->
     rig.core.drain()
     rig.feed(*limited_grants(2))
     assert rig.reported == [[task_id(2), 2, UNSTARTED, None]]
+
+
+def test_frozen_worker_starts_no_prefetched_task() -> None:
+    rig = busy()
+    waiting = rig.at_hand
+    rig.reported.clear()
+    rig.clock.advance_ms(rig.core.registration.lease_ms)
+    assert rig.core.attempts.take_successor(rig.started[-1]) is None
+    rig.deliver(rig.step())
+    assert [fence for _id, fence, outcome, _body in rig.reported if outcome == UNSTARTED] == waiting
+
+
+def test_frozen_worker_does_not_prefetch_from_a_reply_that_waited_in_its_socket() -> None:
+    rig = busy()
+    claim_count = len(rig.claims)
+    while len(rig.claims) == claim_count:
+        rig.end()
+    started = list(rig.started)
+    rig.clock.advance_ms(rig.core.registration.lease_ms)
+    rig.feed()
+    rig.end()
+    assert (rig.started, rig.core.attempts.leased) == (started, {})
+    assert {outcome for _id, _fence, outcome, _body in rig.reported} == {COMPLETE, UNSTARTED}
