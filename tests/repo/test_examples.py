@@ -44,8 +44,17 @@ def test_rate_limit_example_passes() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
+def test_rate_limit_guide_starts_with_a_complete_example(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "guides" / "limits.md").read_text(encoding="utf-8")
+    module, caller, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    (tmp_path / "sms.py").write_text(module)
+    script = f"import sms, tq.testing\nwith tq.testing.memory_broker() as broker: broker.run(sms.app); exec({caller!r})"
+    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, text=True)
+    assert output.count("sent to") == 10
+
+
+def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
+    _introduction, page = (ROOT / "docs" / "guides" / "limits.md").read_text(encoding="utf-8").split("## Declaring")
     source = "".join(path.read_text(encoding="utf-8") for path in DOCUMENTS.rglob("*.py"))
     blocks = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
