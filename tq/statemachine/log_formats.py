@@ -105,3 +105,6 @@ OFFERED_LIMITS_FORMAT: Final = 7
 
 PURGE_MARKS_FORMAT: Final = 8
 """A task that is marked as purged gets no notice."""
+
+SUSPECTS_FORMAT: Final = 8
+"""Tasks that reach ``crashes_max`` beside other tasks run again, one at a time."""

@@ -11,14 +11,14 @@ from tq.model.enums import Reason, State
 from tq.statemachine import stored_text
 from tq.statemachine.access import key_commands
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import history
+from tq.statemachine.attempts import history, suspects
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import Advance, Timer
 from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
 from tq.statemachine.hooks import hook_submit
 from tq.statemachine.limits import key_limits, queue_limits, rejected_calls
-from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT, WORKFLOW_RULES_FORMAT
+from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT, SUSPECTS_FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, retry_purge, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final
@@ -74,6 +74,13 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             else:
                 _TASK_HANDLERS[kind](ctx, task)
     return len(rows)
+
+
+def _on_due(ctx: ApplyContext, task: Task) -> None:
+    if ctx.state_format >= SUSPECTS_FORMAT and suspects.is_waiting(ctx.txn, task):
+        suspects.on_due(ctx, task)
+    else:
+        retry_purge.on_due(ctx, task)
 
 
 def _on_deadline(ctx: ApplyContext, task: Task) -> None:
@@ -133,7 +140,7 @@ _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
 }
 """Handlers that receive an ID and delete or move their timer row themselves."""
 _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
-    Timer.DUE: retry_purge.on_due,
+    Timer.DUE: _on_due,
     Timer.EXPIRES: lambda ctx, task: to_final(ctx, task, Event.EXPIRE, State.EXPIRED),
     Timer.DEADLINE: _on_deadline,
     Timer.GRACE: _on_grace_over,

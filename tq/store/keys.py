@@ -73,6 +73,7 @@ AUDIT: Final = b"machine.audit."  # META, followed by a sequence number u64: CBO
 RETAINED: Final = b"machine.retained."  # META, followed by a state u8: the ENDED key that retention has reached
 MEASURED: Final = b"machine.measured"  # META: end time u64, next ENDED key; only while old tasks are being measured
 PROMISES_LISTED: Final = b"machine.promises_listed"  # META: the first ID that may be unlisted, see keyed_promises.py
+SUSPECT_TURN: Final = b"machine.suspect_turn"  # META: CBOR, see suspects.py
 TOMBSTONES_UNTIL: Final = b"machine.tombstones_until_ms"  # META: u64, the latest expiry of any record in a block
 
 KIND_QUEUE: Final = b"q"

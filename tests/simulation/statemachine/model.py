@@ -44,6 +44,7 @@ from tests.simulation.statemachine.model_references import Reference, References
 from tests.simulation.statemachine.model_rerun import run_again
 from tests.simulation.statemachine.model_retention import Retention
 from tests.simulation.statemachine.model_signals import Signal, Signals
+from tests.simulation.statemachine.model_suspects import Suspects, is_waiting_for_turn
 from tests.simulation.statemachine.model_undos import Undos
 from tests.simulation.statemachine.model_values import StoredValue, set_value
 from tests.simulation.statemachine.model_waits import Waits, is_same_promise
@@ -150,6 +151,9 @@ class Task:
     held_until: int = 0  # Compensation must not start earlier
     is_undone: bool = False
     successor: bytes | None = None  # The rerun that took over its steps
+    started: int = 0
+    crashed_at: int = 0
+    lost_run_ms: int = 0  # The length of the run that crashed last
     timed_out: int | None = None  # The time of the last attempt timeout
     is_durable: bool = False  # Its step history needs a worker that supports durable tasks.
     pause: Pause | None = None
@@ -275,6 +279,7 @@ class Model:
         self.fairness = Fairness(self)
         self.waits = Waits(self)
         self.undos = Undos(self)
+        self.suspects = Suspects(self)
         self.pauses = Pauses(self)
         self.signals = Signals(self)
         self.references = References(self)
@@ -374,7 +379,7 @@ class Model:
                 return self.leases_expire(command)
             case c.SessionsEnd():
                 for session in command.sessions:
-                    self.session_end(session, self.crash)
+                    self.suspects.lose_worker(session)
                 return None
             case c.Cancel():
                 return [self.cancel(id, command.grace_ms) for id in command.ids]
@@ -823,7 +828,7 @@ class Model:
         task.state = State.RUNNING
         task.session = session
         task.attempt += 1
-        task.fence = self.next_fence
+        task.fence, task.started = self.next_fence, self.time
         task.expires = None  # it started
         task.timeout = None if task.options.timeout_ms is None else self.time + task.options.timeout_ms
         self.grants += 1
@@ -1029,7 +1034,7 @@ class Model:
             task.snoozes += 1
             self.to_scheduled(task, self.time + max(delay, (task.limits and task.limits.own_delay) or 0))
 
-    def crash(self, task: Task) -> None:
+    def crash(self, task: Task, *, is_spared: bool = False) -> None:
         """Expire a lease, which counts as a crash but not as an attempt."""
         if self.batches.halve(task):
             return
@@ -1038,8 +1043,11 @@ class Model:
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
+        task.crashed_at, task.lost_run_ms = self.time, self.time - task.started
         if task.cancelling:
             self.to_final(task, State.CANCELLED, has_crashed=True)
+        elif is_spared:
+            self.suspects.wait(task)
         elif task.crashes >= self.cluster_settings.crashes_max:
             self.to_final(task, State.DEAD, "poison", has_crashed=True)
         else:
@@ -1179,6 +1187,8 @@ class Model:
                 self.retention.expire(id)
             elif not self.retention.has_referrer(id, is_over_capacity=True):
                 self.tasks[id].result = self.tasks[id].recount_at = None  # Its smaller size counts again.
+        elif kind is Timer.DUE and is_waiting_for_turn(self.tasks[id]):
+            self.suspects.on_due(self.tasks[id])
         elif kind is Timer.DUE:
             self.waits.on_due(self.tasks[id])
         elif kind is Timer.WAKE and self.tasks[id].reason == "diverged":

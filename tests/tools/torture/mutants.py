@@ -159,7 +159,7 @@ MUTANTS = (
             ),
             (
                 "tq/statemachine/attempts/session_lifecycle.py",
-                "        _end_session(ctx, id, record_crash)\n",
+                "        _end_session(ctx, id, partial(record_crash, spared=spared))\n",
                 "        pass\n",
             ),
         ),

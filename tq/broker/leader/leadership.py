@@ -32,7 +32,7 @@ from tq.broker.leader.proposer import Proposer
 from tq.broker.leader.replication_progress import ReplicationProgress
 from tq.broker.leader.services import incremental
 from tq.broker.leader.services.advance_timers import TimerService
-from tq.broker.leader.services.expire_leases import LeaseExpiryService, SessionRevoker
+from tq.broker.leader.services.expire_leases import LeaseExpiryService, SessionRevoker, holds_suspect
 from tq.broker.leader.services.incremental import IncrementalService
 from tq.broker.leader.services.interning_gc import NameCollector
 from tq.broker.leader.services.tick_crons import CronService
@@ -114,7 +114,7 @@ class Leadership:
         # workflows, expire key-value entries, delete unused names, close the sessions of revoked API keys, and upgrade
         # the log format.
         self.services: Sequence[Service] = (
-            LeaseExpiryService(leases, propose),
+            LeaseExpiryService(leases, propose, lambda session: holds_suspect(replica, session)),
             self.timers,
             self._crons,
             IncrementalService(lambda: incremental.next_job_step(replica.txn), limits.JOB_SLICE_TASKS, propose),

@@ -24,7 +24,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import attrs
@@ -317,10 +317,12 @@ class LeaseTable:
 
     # ---- expiry ------------------------------------------------------------------------------------
 
-    def expired_leases(self, limit: int) -> list[list[object]]:
+    def expired_leases(
+        self, limit: int, is_deferred: Callable[[Lease], bool] = lambda _lease: False
+    ) -> list[list[object]]:
         """Return up to ``limit`` expired leases as ``[task ID, fencing token]``.
 
-        A lease is skipped if its own expiry, or that of its session, was recently proposed to the Raft log.
+        A lease is skipped if it ``is_deferred``, or if its own expiry or that of its session was recently proposed.
         """
         now_ms = self._advance_time()
         cutoff_ms = self._expiry_cutoff_ms(now_ms)
@@ -329,7 +331,7 @@ class LeaseTable:
             if lease.expires_ms > cutoff_ms or len(expired) == limit:
                 break
             was_recently_proposed = self._repropose_expiry_at_ms.get(fence, 0) > now_ms
-            if not was_recently_proposed and not self._is_ending(lease.session, now_ms):
+            if not was_recently_proposed and not self._is_ending(lease.session, now_ms) and not is_deferred(lease):
                 expired.append([lease.id, fence])
         return expired
 
@@ -362,6 +364,16 @@ class LeaseTable:
         session = self._leases[fence].session
         worker = self.sessions.get(session)
         return session if worker is not None and worker.is_draining else None
+
+    def is_holder_silent(self, lease: Lease) -> bool:
+        """Return whether a lease's worker has made no contact since that lease expired."""
+        return lease.session in self.sessions and self._last_contact_ms(lease.session) < lease.expires_ms
+
+    def has_been_silent_for_a_lease(self, session: bytes) -> bool:
+        return self._last_contact_ms(session) + self.lease_ms <= self._expiry_cutoff_ms(self._time_ms)
+
+    def _last_contact_ms(self, session: bytes) -> int:
+        return self.sessions[session].expires_ms - self.session_ms
 
     def session_weight(self, session: bytes) -> int:
         """Return the cost of ending a session: its number of leases, but at least 1."""

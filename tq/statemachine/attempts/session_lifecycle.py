@@ -2,19 +2,20 @@
 
 A worker opens and closes its own session. The leader ends a session whose heartbeats have stopped. The tasks that a
 session still holds at its end are processed in ID order. An expired lease counts as a crash, not as an attempt, and a
-task that reaches ``crashes_max`` becomes dead with reason POISON.
+task that reaches ``crashes_max`` becomes dead with reason POISON, unless ``suspects.py`` spares it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from functools import partial
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, SessionLost, TqError
 from tq.model.batches import rules_from_wire
 from tq.model.enums import EventKind, Reason, State
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import history
+from tq.statemachine.attempts import history, suspects
 from tq.statemachine.attempts.report import release
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.batches import halving
@@ -108,7 +109,8 @@ def drain_session(ctx: ApplyContext, command: SessionDrain) -> NotFound | None:
 def end_sessions(ctx: ApplyContext, command: SessionsEnd) -> None:
     """End unresponsive sessions, counting a crash for each task that they hold."""
     for id in command.sessions:
-        _end_session(ctx, id, record_crash)
+        spared = suspects.find_spared(ctx, [must_load(ctx, task_id) for task_id, _fence in read_leases(ctx.txn, id)])
+        _end_session(ctx, id, partial(record_crash, spared=spared))
 
 
 def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
@@ -119,7 +121,7 @@ def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
             record_crash(ctx, task)
 
 
-def record_crash(ctx: ApplyContext, task: Task) -> None:
+def record_crash(ctx: ApplyContext, task: Task, spared: Container[bytes] = ()) -> None:
     """End an attempt whose lease was lost. The task is queued again unless it is cancelled or has crashed too often."""
     if halving.can_halve(task):
         halving.halve(ctx, task, None, halving.BATCH_LOST.to_stored(ctx.state_format))
@@ -132,6 +134,9 @@ def record_crash(ctx: ApplyContext, task: Task) -> None:
     undo.hold(ctx, task)  # The worker may only have lost contact.
     if task.is_cancelling:
         to_final(ctx, task, Event.CRASH, State.CANCELLED)
+    elif task.id in spared:
+        task_limits.on_interrupted(ctx, task)
+        suspects.start_waiting(ctx, task)
     elif task.crashes >= ctx.settings.crashes_max:
         # POISON means that the task itself probably causes the crashes.
         to_final(ctx, task, Event.CRASH, State.DEAD, Reason.POISON)

@@ -28,7 +28,7 @@ from tq.statemachine.tasks.transitions import (
     load,
     notify_children,
     read_spec,
-    save,
+    reschedule,
     start_time_limits,
     to_pending,
     to_scheduled,
@@ -119,11 +119,8 @@ def on_due(ctx: ApplyContext, task: Task) -> None:
     delay_ms = _restart_children(ctx, task)
     if delay_ms is None:
         to_pending(ctx, task, Event.DUE)
-        return
-    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
-    task.due_ms = ctx.time_ms + delay_ms
-    ctx.txn.put(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id), b"")
-    save(ctx, task)
+    else:
+        reschedule(ctx, task, ctx.time_ms + delay_ms)
 
 
 def _restart_children(ctx: ApplyContext, task: Task) -> int | None:

@@ -72,7 +72,7 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
     (S.RUNNING, Event.WAIT): frozenset({S.WAITING}),
     (S.RUNNING, Event.CONTINUE): frozenset({S.PENDING}),
     (S.RUNNING, Event.SNOOZE): frozenset({S.SCHEDULED, S.CANCELLED}),
-    (S.RUNNING, Event.CRASH): frozenset({S.PENDING, S.DEAD, S.CANCELLED}),
+    (S.RUNNING, Event.CRASH): frozenset({S.PENDING, S.SCHEDULED, S.DEAD, S.CANCELLED}),
     (S.RUNNING, Event.CANCEL): frozenset({S.RUNNING}),
     (S.RUNNING, Event.GRACE): frozenset({S.CANCELLED}),
     **{(state, Event.CANCEL): frozenset({S.CANCELLED}) for state in (S.WAITING, S.SCHEDULED, S.PENDING)},

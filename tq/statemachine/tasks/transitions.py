@@ -185,6 +185,14 @@ def to_scheduled(ctx: ApplyContext, task: Task, event: Event, due_ms: int) -> No
     emit(ctx, EventKind.SCHEDULED, task, due_ms)
 
 
+def reschedule(ctx: ApplyContext, task: Task, due_ms: int) -> None:
+    """Move a scheduled task's due time, without an event."""
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
+    task.due_ms = due_ms
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.DUE, due_ms, task.id), b"")
+    save(ctx, task)
+
+
 def to_running(ctx: ApplyContext, task: Task, session: bytes, worker: str, fence: int) -> None:
     """Start a new attempt of a task, and lease the task to the worker ``session`` with the fencing token ``fence``.
 

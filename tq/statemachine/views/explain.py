@@ -15,7 +15,7 @@ from tq.model.enums import FINAL_STATES, PART_HISTORY, PROMISE_HEADERS, Reason, 
 from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES
-from tq.statemachine.attempts import history
+from tq.statemachine.attempts import history, suspects
 from tq.statemachine.blockers.find import AHEAD_MAX, find_limit_wait
 from tq.statemachine.blockers.workers import Workers, find_same_function
 from tq.statemachine.durable import mailbox, step_log, suspension_record
@@ -255,6 +255,11 @@ def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
     explains no delay, the delay was requested.
     """
     facts["due_in_ms"] = max(0, task.due_ms - now_ms)
+    if suspects.is_waiting(txn, task):
+        return (
+            f"scheduled: it has lost its worker {task.crashes} times, but another task on that worker may be the cause; "
+            "such tasks run again one at a time, and it is waiting for its turn"
+        )
     rows = [row for row in history.read_rows(txn, task) if row[history.ROW_KIND] != history.STALE]
     causes = {
         history.FAILED: f"attempt {task.attempt} of {task.attempts_max} failed and will be retried",

@@ -3,17 +3,26 @@
 An expired lease counts as a crash of its task, because the task may have killed the worker. A draining worker is the
 exception: an operator stopped it, and may not have waited for its tasks. Those tasks are released as if the worker had
 returned them.
+
+A lost worker's leases expire at different times, but ``suspects.py`` must see its tasks together. If one of them is
+about to reach ``crashes_max``, they are therefore all left to the end of the session, for at most one more lease.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tq import limits
 from tq.broker.core.periodic import Propose
 from tq.broker.leader.lease_holders import release_command
-from tq.broker.leader.leases import LeaseTable
+from tq.broker.leader.leases import Lease, LeaseTable
 from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure, NotLeader
+from tq.statemachine.attempts import suspects
+from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import LeasesExpire, SessionClose, SessionsEnd
+from tq.statemachine.tasks.task import unpack
+from tq.store.tables import Table
 
 LEASES_PER_COMMAND = 500
 ITEM_BYTES = 32
@@ -22,7 +31,10 @@ ITEM_BYTES = 32
 class LeaseExpiryService:
     """Proposes the expiry of leases and sessions whose heartbeats have stopped."""
 
-    def __init__(self, leases: LeaseTable, propose: Propose) -> None:
+    def __init__(
+        self, leases: LeaseTable, propose: Propose, holds_suspect: Callable[[bytes], bool] = lambda _session: False
+    ) -> None:
+        self._holds_suspect = holds_suspect
         self._leases = leases
         self._propose = propose
 
@@ -35,13 +47,16 @@ class LeaseExpiryService:
             return  # The next tick tries again, unless a heartbeat arrives first.
 
     def _expire_sessions(self) -> None:
-        """Propose ending as many expired worker sessions as fit into one log entry.
+        """Propose ending as many expired worker sessions as fit into one log entry."""
+        self._end_sessions(self._leases.expired_sessions(limits.ENTRY_OPERATIONS_MAX))
+
+    def _end_sessions(self, expired: list[bytes]) -> None:
+        """Propose ending these sessions.
 
         The tasks of a lost worker count as crashed. A worker that was shutting down gracefully (draining) was stopped
         on purpose, so its session is closed normally instead.
         """
         leases = self._leases
-        expired = leases.expired_sessions(limits.ENTRY_OPERATIONS_MAX)
         draining = [session for session in expired if leases.sessions[session].is_draining]
         lost = [session for session in expired if not leases.sessions[session].is_draining]
         if lost:
@@ -61,9 +76,19 @@ class LeaseExpiryService:
         are released without counting a crash.
         """
         leases = self._leases
+        ends_together: dict[bytes, bool] = {}
+
+        def is_deferred(lease: Lease) -> bool:
+            if not leases.is_holder_silent(lease):  # Only this task was lost, for example with its child process.
+                return False
+            session = lease.session
+            if session not in ends_together:
+                ends_together[session] = leases.session_weight(session) > 1 and self._holds_suspect(session)
+            return ends_together[session]
+
         lost: list[list[object]] = []
         leases_by_draining_session: dict[bytes, list[list[object]]] = {}
-        for lease in leases.expired_leases(LEASES_PER_COMMAND):
+        for lease in leases.expired_leases(LEASES_PER_COMMAND, is_deferred):
             session = leases.draining_session(lease)
             (lost if session is None else leases_by_draining_session.setdefault(session, [])).append(lease)
         if lost:
@@ -73,6 +98,17 @@ class LeaseExpiryService:
         for session, held in leases_by_draining_session.items():
             self._propose(release_command(session, held), len(held), len(held) * ITEM_BYTES, _ignore_result)
             leases.mark_ending(held)
+        # The session's own timeout can be much longer than a lease.
+        for session, is_together in ends_together.items():
+            if is_together and leases.has_been_silent_for_a_lease(session):
+                self._end_sessions([session])
+
+
+def holds_suspect(replica: Replica, session: bytes) -> bool:
+    """Return whether a session holds a task that would die if its lease expired separately from its neighbours'."""
+    txn, machine = replica.txn, replica.machine
+    tasks = (unpack(id, raw) for id, _fence in read_leases(txn, session) if (raw := txn.get(Table.TASKS, id)))
+    return any(suspects.may_spare(machine.format, machine.settings, task) for task in tasks)
 
 
 class SessionRevoker:

@@ -130,6 +130,23 @@ def test_heartbeats_keep_a_lease_indefinitely():
     assert peer.report(session, complete(grant)) == [0]
 
 
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_staggered_leases_are_lost_together_only_if_their_worker_is_silent(is_alive):
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
+    peer.submit(task(1), task(2))
+    for seq in (1, 3, 5):
+        session = peer.register()
+        peer.claim(session, seq)
+        broker_rig.advance_ms(1_000)
+        peer.claim(session, seq + 1)
+        for _ in range(7):  # This is longer than a lease, but shorter than a session.
+            broker_rig.advance_ms(500)
+            if is_alive:
+                peer.heartbeat(session)
+    assert {peer.state(task_id(n)) for n in (1, 2)} == {"dead" if is_alive else "scheduled"}
+
+
 def test_three_crashes_make_a_task_poison():
     broker_rig = BrokerRig()
     peer = broker_rig.connect()
