@@ -272,6 +272,8 @@ class Connection:
         self._unflushed.pop(self, None)
         if self.before_close is not None:
             self.before_close()
+        # These callbacks refer to this connection, and the broker rarely collects reference cycles.
+        self.admit = self.on_write_blocked = self.before_close = None
         self._sink.close()
         self._unsent.clear()
         self._unsent_bytes = 0

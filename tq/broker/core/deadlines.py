@@ -60,6 +60,7 @@ class Deadlines:
             heapq.heappop(self._heap)
             if callback is not None:
                 callback()
+                earliest.cancel()  # The callback usually refers to the timer's owner, which is a reference cycle.
 
     def wait_ms(self) -> int | None:
         """Return the time until the next deadline, or None if there is none."""

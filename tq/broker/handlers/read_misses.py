@@ -14,6 +14,7 @@ from typing import Any, Final, get_args
 
 from tq.broker.authz.queue_filter import is_task_visible, is_tombstone_visible, unknown_task_error
 from tq.broker.core.context import NodeContext
+from tq.broker.core.deadlines import Deadline
 from tq.broker.core.deferred_replies import run_or_send_error
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import HOLD_MS, LeaderState
@@ -72,7 +73,6 @@ class ReadMisses:
 
     def catch_up(self, requester: Requester, rid: int, respond: Callable[[bool], None]) -> None:
         """Call ``respond`` with whether this node has caught up, unless the client abandons the request first."""
-        deadlines = self._context.deadlines
 
         def finish(is_confirmed: bool) -> None:
             if not timeout.is_cancelled:
@@ -80,21 +80,21 @@ class ReadMisses:
                 requester.on_close.pop(rid, None)
                 run_or_send_error(requester, rid, lambda: respond(is_confirmed))
 
-        def start() -> None:
-            if self._context.router.leader_state is LeaderState.LOST:
-                finish(False)
-            elif not timeout.is_cancelled:
-                self._follower_read.catch_up(on_result)
+        timeout = self._context.deadlines.call_later(HOLD_MS, lambda: finish(False))
+        requester.on_close[rid] = timeout.cancel
+        self._ask_leader(timeout, finish)
 
+    def _ask_leader(self, timeout: Deadline, finish: Callable[[bool], None]) -> None:
         def on_result(error: TqError | None) -> None:
             if error is None:
                 finish(True)
             else:  # The leader may be changing.
-                deadlines.call_later(RETRY_MS, start)
+                self._context.deadlines.call_later(RETRY_MS, lambda: self._ask_leader(timeout, finish))
 
-        timeout = deadlines.call_later(HOLD_MS, lambda: finish(False))
-        requester.on_close[rid] = timeout.cancel
-        start()
+        if self._context.router.leader_state is LeaderState.LOST:
+            finish(False)
+        elif not timeout.is_cancelled:
+            self._follower_read.catch_up(on_result)
 
     def _find_error(self, requester: Requester, message: Lookup) -> NotFound | None:
         """Return the error for a read of one object, or None if this node has the object or the read names none.
