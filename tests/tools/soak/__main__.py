@@ -1,132 +1,156 @@
-"""Runs a steady load for an hour and checks for leaks. Run it with ``make soak``.
+"""Uses tq's features for an hour, with new names and regular deploys, and checks for leaks. Run it with ``make soak``.
 
-Memory, disk, file descriptors and latency leak slowly, so the load is constant and far below the brokers' capacity.
-Each minute is one row of the table. At the end, the last quarter of the run is compared with the second (the first is
-the warm-up). Retention is short, so from the fifth minute on, tasks are purged as fast as they are submitted, and
-nothing may grow. Timings are only meaningful on an otherwise idle machine.
+Retention is short and limits are small, so that tables and caches fill in the first half hour. In the second half of
+the run, nothing may grow. A shorter run can therefore report a cache that is still filling. No check depends on
+latency, so the machine may be busy.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import statistics
 import sys
 import time
 from pathlib import Path
+from urllib.request import urlopen
 
-import attrs
+import psutil
 
-from tq import TaskSpec
+from tests.tools.soak import probe
+from tests.tools.soak.growth import Sample, find_growth
+from tq import Client
 from tq.bench.host_info import read_cpu_seconds, read_memory_mb
-from tq.bench.load_generators import count_pending
-from tq.bench.measurements import summarize_latencies
-from tq.bench.processes import interrupt_on_sigterm
-from tq.bench.testbed import BenchCluster
+from tq.bench.processes import (
+    TQ_COMMAND,
+    Broker,
+    Process,
+    ProcessFailed,
+    Sandbox,
+    find_free_ports,
+    interrupt_on_sigterm,
+    start_all,
+)
+from tq.limits import MIB
 
-BATCHES_PER_S = 20
-SETTINGS = {"retention": {"finished_keep_tasks": 50_000, "tombstone_keep_ms": 180_000}}
-GROWTH_MAX = 1.15  # the allowed ratio of the last quarter to the second, given the noise
-GROWTH_MIN_MB = 8.0  # Smaller growth is noise, whatever the ratio.
-MIB = 1024 * 1024
+ROOT = Path(__file__).parents[3]
+TIMEOUT_S = 300
+ROUNDS_PER_MINUTE_MIN = 2  # With less work, a leak could go unnoticed.
+SETTINGS = {
+    "retention": {"finished_keep_ms": 120_000, "dead_keep_ms": 120_000, "tombstone_keep_ms": 120_000},
+    "storage": {"log_keep_bytes": MIB},
+    "limits": {"disk_free_min_bytes": 0},
+}
 
 
-@attrs.frozen
-class Minute:
-    """The latencies of one minute, and the resource use at its end.
+class Installation:
+    """The brokers, a worker, a Celery worker, the web UI and a client, which all run until the test ends."""
 
-    Attributes:
-        broker_mb: The anonymous memory of the largest broker. ``worker_mb`` is the same for workers.
-        fds: The highest number of file descriptors of any broker.
-        cpu_us: The CPU time of all brokers per task.
-        log_mb: The disk space of the largest log. ``store_mb`` is the same for the store.
-    """
+    def __init__(self, sandbox: Sandbox, nodes: int, rate: int) -> None:
+        self._sandbox = sandbox
+        brokers = sandbox.brokers(nodes, SETTINGS) if nodes > 1 else [sandbox.broker(SETTINGS)]
+        for broker in brokers:
+            broker.argv = probe.command("tq", *broker.argv[len(TQ_COMMAND) :])
+            broker.environ["PYTHONPATH"] = str(ROOT)
+        start_all(brokers, TIMEOUT_S)
+        self._addresses = ",".join(broker.address for broker in brokers)
+        web, metrics = (f"127.0.0.1:{port}" for port in find_free_ports(2))
+        self._metrics = {broker.name: broker.metrics_address for broker in brokers} | {"worker": metrics}
+        self._start("worker", "tq", "worker", f"{__package__}.shop", "--metrics", metrics, "--concurrency", "8")
+        self._start("celery", "celery", "-A", f"{__package__}.celery_shop", "worker", "--pool", "threads")
+        self._start("web", "tq", "web", "--listen", web)
+        self._load = self._start("client", f"{__package__}.load", str(rate), web)
+        self.processes = list(sandbox.processes)
+        self._cpu_s = 0.0
+        self.rounds = 0
 
-    tasks: int
-    p50_ms: float
-    p99_ms: float
-    max_ms: float
-    waiting: int
-    broker_mb: float
-    worker_mb: float
-    fds: int
-    cpu_us: float
-    log_mb: float
-    store_mb: float
+    def _start(self, name: str, *arguments: str) -> Process:
+        environ = {"TQ_BROKERS": self._addresses, "SOAK_RELEASE": name}
+        process = self._sandbox.process(name, probe.command(*arguments), [ROOT], environ)
+        process.start()
+        return process
+
+    def deploy(self, number: int) -> None:
+        """Run a task on a worker with new names. Then stop that worker, or kill it in every third deploy."""
+        name = f"release-{number}"
+        worker = self._start(name, "tq", "worker", f"{__package__}.release")
+        with Client(self._addresses, timeout=TIMEOUT_S) as client:
+            client.wait(client.submit(name, queue=name).id, timeout=TIMEOUT_S)
+        if number % 3:
+            worker.stop(TIMEOUT_S)
+        worker.kill_group()
+        self._sandbox.processes.remove(worker)
+
+    def measure(self) -> Sample:
+        sample = {
+            (process.name, name): value for process in self.processes for name, value in self._measure(process).items()
+        }
+        cpu_s = sum(read_cpu_seconds(process.pid) for process in self.processes)
+        rounds = self._load.log.read_text().count("finished round")
+        sample["all", "cpu_ms_per_round"] = 1000 * (cpu_s - self._cpu_s) / max(1, rounds - self.rounds)
+        self._cpu_s, self.rounds = cpu_s, rounds
+        return sample
+
+    def _measure(self, process: Process) -> dict[str, float]:
+        if not process.alive:
+            raise ProcessFailed(f"{process.name} exited with code {process.exit_code}\n{process.tail()}")
+        values: dict[str, float] = {
+            "memory_mb": read_memory_mb(process.pid)[0],
+            "descriptors": psutil.Process(process.pid).num_fds(),
+            "threads": psutil.Process(process.pid).num_threads(),
+            # A broker rarely collects reference cycles, so they are leaks there.
+            **probe.count_objects(self._sandbox.folder, process.pid, includes_garbage=isinstance(process, Broker)),
+        }
+        if address := self._metrics.get(process.name):
+            with urlopen(f"http://{address}/metrics", timeout=TIMEOUT_S) as response:
+                values["series"] = sum(not line.startswith(b"#") for line in response)
+        if isinstance(process, Broker):
+            with Client(process.address, timeout=TIMEOUT_S) as client:
+                store = client.stats()["store"]
+            values |= {f"rows {table}": count for table, count in store["rows"].items()}
+            values["disk_mb"] = store["file_bytes"] / MIB
+        return values
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.soak", description=__doc__)
     parser.add_argument("--minutes", type=int, default=60)
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1)
-    parser.add_argument("--rate", type=int, default=500, help="tasks per second")
+    parser.add_argument("--rate", type=int, default=20, help="plain tasks per second, in addition to the features")
     options = parser.parse_args()
+    if options.minutes < 4:
+        parser.error("--minutes must be at least 4, because the test compares quarters of the run")
     interrupt_on_sigterm()
-    names = [field.name for field in attrs.fields(Minute)]
-    print(f"{'minute':>6}", *(f"{name:>10}" for name in names), flush=True)
-    minutes: list[Minute] = []
-    with BenchCluster(options.nodes, settings=SETTINGS) as cluster:
-        cluster.start_workers(1, 100)
-        for number in range(1, options.minutes + 1):
-            minute = run_minute(cluster, options.rate)
-            minutes.append(minute)
-            print(f"{number:>6}", *(f"{value:>10.5g}" for value in attrs.astuple(minute)), flush=True)
-    problems = find_growth(minutes)
+    with Sandbox("tq-soak-") as sandbox:
+        print(f"logs and all measurements: {sandbox.keep()}", flush=True)
+        installation = Installation(sandbox, options.nodes, options.rate)
+        problems = find_growth(_run(installation, options.minutes, sandbox.folder / "measurements.csv"))
+    if installation.rounds < ROUNDS_PER_MINUTE_MIN * options.minutes:
+        problems.append(f"only {installation.rounds} rounds finished. See client.log")
     print(*problems or ["nothing grew"], sep="\n")
     return 1 if problems else 0
 
 
-def run_minute(cluster: BenchCluster, rate: int) -> Minute:
-    """Submit 20 batches per second for a minute. Late batches are sent immediately instead of being skipped."""
-    size = max(1, rate // BATCHES_PER_S)
-    cpu_begun_s = sum(read_cpu_seconds(broker.pid) for broker in cluster.brokers)
-    started_s, times, tasks = time.monotonic(), [], 0
-    while (elapsed_s := time.monotonic() - started_s) < 60:
-        if tasks >= rate * elapsed_s:
-            time.sleep(1 / BATCHES_PER_S / 4)
-            continue
-        call = time.perf_counter()
-        cluster.client.submit_many([TaskSpec(type="bench.noop", payload=b"x" * 100) for _ in range(size)])
-        times.append(time.perf_counter() - call)
-        tasks += size
-    cpu_us = (sum(read_cpu_seconds(broker.pid) for broker in cluster.brokers) - cpu_begun_s) / tasks * 1e6
-    latency = summarize_latencies(times)
-    return Minute(
-        tasks,
-        latency.p50_ms,
-        latency.p99_ms,
-        latency.max_ms,
-        count_pending(cluster.client),
-        max(read_memory_mb(broker.pid)[0] for broker in cluster.brokers),
-        max(read_memory_mb(worker.pid)[0] for worker in cluster.workers),
-        max(len(os.listdir(f"/proc/{broker.pid}/fd")) for broker in cluster.brokers),
-        cpu_us,
-        max(disk_mb(broker.data / "raft") for broker in cluster.brokers),
-        max(disk_mb(broker.data / "store") for broker in cluster.brokers),
-    )
+def _run(installation: Installation, minutes: int, output: Path) -> list[Sample]:
+    samples, started_s = [], time.monotonic()
+    for minute in range(1, minutes + 1):
+        installation.deploy(minute)
+        time.sleep(max(0, started_s + 60 * minute - time.monotonic()))
+        samples.append(sample := installation.measure())
+        with output.open("a") as file:
+            file.writelines(f"{minute},{process},{name},{value}\n" for (process, name), value in sample.items())
+        row = {"minute": minute, "rounds": installation.rounds} | _summarize(sample)
+        if minute == 1:
+            print(*(f"{name:>9}" for name in row))
+        print(*(f"{value:>9.6g}" for value in row.values()), flush=True)
+    return samples
 
 
-def find_growth(minutes: list[Minute]) -> list[str]:
-    """Return a message for each measurement that grew from the second quarter to the last."""
-    quarter = len(minutes) // 4
-    if quarter == 0:
-        return []
-    problems = []
-    for name, floor in (
-        ("broker_mb", GROWTH_MIN_MB), ("worker_mb", GROWTH_MIN_MB), ("fds", 4), ("cpu_us", 20), ("p50_ms", 1), ("waiting", 500), ("store_mb", GROWTH_MIN_MB)
-    ):  # fmt: skip
-        before, after = (
-            statistics.median(getattr(minute, name) for minute in part)
-            for part in (minutes[quarter : 2 * quarter], minutes[-quarter:])
-        )
-        if after > before * GROWTH_MAX and after - before > floor:
-            problems.append(f"{name} grew: {before:.1f} in the second quarter, {after:.1f} in the last")
-    return problems
-
-
-def disk_mb(path: Path) -> float:
-    """Return the allocated size of a directory, which is less than the file lengths if files are sparse."""
-    return sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file()) / MIB
+def _summarize(sample: Sample) -> dict[str, float]:
+    """Return each process's private memory, and some totals of all processes."""
+    memory = {f"{process} MB": round(value, 1) for (process, name), value in sample.items() if name == "memory_mb"}
+    return memory | {
+        kind: sum(value for (_process, name), value in sample.items() if name.startswith(kind))
+        for kind in ("objects", "rows", "series")
+    }
 
 
 if __name__ == "__main__":

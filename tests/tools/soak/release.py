@@ -1,0 +1,23 @@
+"""An application in which every name changes with each deploy."""
+
+from __future__ import annotations
+
+import os
+
+from tq import App, Finished
+
+RELEASE = os.environ["SOAK_RELEASE"]
+
+app = App(publish_options=True)
+limit = app.limit(RELEASE, rate="100/s")
+
+
+@app.cron("0 2 1 1 *", name=RELEASE)
+@app.task(name=RELEASE, queue=RELEASE, limits=[limit])
+def work() -> None:
+    return None
+
+
+@app.on_finished(work, name=f"{RELEASE}.record", queue=RELEASE)
+def record(task: Finished[None]) -> None:
+    return None
