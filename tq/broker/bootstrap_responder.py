@@ -26,6 +26,7 @@ from tq.config import Config
 from tq.errors import BrokerUnavailable, TqError, Unauthenticated
 from tq.model.status import ClusterStatus, PeerState, PeerStates
 from tq.protocol import messages as m
+from tq.raft.log.damage_messages import describe_quarantine
 from tq.system import Clock
 from tq.version import VERSION
 
@@ -198,6 +199,17 @@ class BootstrapResponder:
             server=f"tq/{VERSION}",
             time_ms=self._clock.wall_ms(),
         )
+
+
+class QuarantineResponder(BootstrapResponder):
+    """A stand-in for the broker of a corrupt node. It rejects even HELLO, so that clients get any status elsewhere."""
+
+    def __init__(self, config: Config, clock: Clock) -> None:
+        super().__init__(config, clock, awaited_nodes=list, peer_states=dict)
+
+    def _handle_hello(self, connection: Connection, message: m.Hello) -> None:
+        rejection = BrokerUnavailable(describe_quarantine(self.config.node.id), retry_after=RETRY_AFTER_S)
+        connection.send_error(message.rid, rejection)
 
 
 def _wait_reason(state: PeerState) -> str:

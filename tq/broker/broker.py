@@ -134,6 +134,7 @@ class Broker:
             self._on_status_received,
             lambda query: self.dispatcher.history.local_history(query),
         )
+        replica.backups.find_intact_address = remote_nodes.corruption.find_intact_address
         self.leadership = leadership = Leadership(context, replica, remote_nodes)
         self.authenticator = authenticator = Authenticator(context, replica, admin_keys, secrets, self.handle_request)
         self._key_expiry = KeyExpiryMonitor(context, replica, authenticator)
@@ -218,6 +219,7 @@ class Broker:
         if is_reachable:
             self.remote_nodes.address_announcer.announce_to(peer)
             self.remote_nodes.comparison.on_peer_connected(peer)
+            self.remote_nodes.corruption.on_peer_connected()
             self.remote_nodes.relay.resend_closes()
             self.dispatcher.redispatch_held()
         else:
@@ -239,6 +241,8 @@ class Broker:
         elif notices.is_notice(Notice.READERS, message):
             self.node.on_relayed_request(peer)
             self.leadership.held_outcomes.on_read()
+        elif notices.is_notice(Notice.CORRUPTION, message):
+            self.remote_nodes.corruption.on_notice(peer, message)
         elif notices.is_notice(Notice.ADDRESS, message):
             self.remote_nodes.address_announcer.on_notice(peer, message)
         elif notices.is_notice(Notice.JOIN_REQUEST, message):
@@ -288,6 +292,7 @@ class Broker:
         if self.is_serving and not self.dispatcher.is_stopping:
             self.leadership.run_once()
         self.replica.run_once()
+        self.remote_nodes.corruption.run_once()
         self.flush()
 
     def rate_limit_delay_ms(self) -> float:

@@ -21,7 +21,7 @@ from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.log.sync import SyncStrategy
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.raft.transport.frames import CHANNEL_RAFT, CHANNEL_STATUS, REMOVED
+from tq.raft.transport.frames import CHANNEL_RAFT, CHANNEL_STATUS, OUTDATED, REMOVED
 from tq.raft.transport.peer_connection import Ident
 from tq.raft.transport.peer_table import PeerTable
 from tq.system import Clock, Disk, Random
@@ -65,6 +65,9 @@ class Member:
 
     Args:
         connect: Replaces the list of nodes that this node connects to.
+
+    Attributes:
+        on_replaced: Called with this node's next incarnation when the cluster has excluded its corrupt directory.
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class Member:
     ) -> None:
         self.node = node
         self.broker = broker
+        self.on_replaced: Callable[[bytes], None] = lambda _successor: None
         self._identity = identity
         self._table = table
         self._connect = connect
@@ -100,6 +104,7 @@ class Member:
         self._join_requests = broker.leadership.membership.join_requests
         self._join_requests.on_change = self._update_connections
         self._join_requests.find_failure = table.find_failure
+        broker.remote_nodes.corruption.incarnation = identity.incarnation
         broker.status.peer_statistics = table.report
         self._on_members_changed()
         # A node that has just joined accepted its connections without validating them as members' connections. The
@@ -187,6 +192,8 @@ class Member:
             self.node.membership.set_removed(is_removed=True)
         elif self.node.membership.is_only_voter:  # Any other code means that this node's data is outdated.
             raise DataDamaged(describe_rejected_single_voter(reason))
+        elif code == OUTDATED and (successor := self.broker.remote_nodes.corruption.successor) is not None:
+            self.on_replaced(successor)
 
     def _update_connections(self) -> None:
         """Update the set of nodes that this node connects to.

@@ -1,4 +1,4 @@
-"""The phases of a broker process: waiting for its cluster, serving as a member, and shutting down."""
+"""The phases of a broker process: waiting for its cluster, serving as a member, quarantine, and shutting down."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import trio
 from tq import limits, revision
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.authn.admin_key_file import AdminKeyFile
-from tq.broker.bootstrap_responder import BootstrapResponder
+from tq.broker.bootstrap_responder import BootstrapResponder, QuarantineResponder
 from tq.broker.broker import Broker, send_nowhere
+from tq.broker.cluster.corruption_reports import CorruptionReport
 from tq.broker.cluster_member import ELECTION_MS, new_node
 from tq.broker.core.address_book import AddressBook
 from tq.broker.core.background import ThreadRunner
@@ -36,7 +37,7 @@ from tq.errors import ConfigError, DataDamaged
 from tq.model.enums import join_names
 from tq.model.status import ListenerStatus
 from tq.raft import driver
-from tq.raft.log.damage_messages import describe_peer_conflict
+from tq.raft.log.damage_messages import describe_peer_conflict, describe_quarantine
 from tq.raft.log.sync import AutoSync, new_sync
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
@@ -71,6 +72,8 @@ class BrokerProcess:
         self.revision = revision.begin()
         self.systemd = SystemdNotifier()
         self.stopping = trio.Event()
+        self.successor: bytes | None = None  # This node's next incarnation, once its corrupt directory is replaced.
+        self._replaced = trio.Event()
         self.is_stop_forced = False  # A second signal has arrived, so the shutdown does not wait.
         self.is_plaintext_exposed = tls is None and addresses.is_exposed("node.listen", config.node.listen)
         self.certificates = CertificateMonitor(config, tls, peers, clock)
@@ -158,19 +161,49 @@ class BrokerProcess:
             lambda: peers.leader_address,
             describe_obstacle,
         )
+        await _wait_for_any(
+            partial(self._respond_until, responder, wait_until_resolved),
+            partial(self._log_obstacles, describe_obstacle),
+        )
+
+    async def _respond_until(self, responder: BootstrapResponder, wait_until_resolved: AsyncWait) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 listen.accept_clients, responder, self.clients, nursery, self.connection_limits, self.tls
             )
-            nursery.start_soon(self._log_obstacles, describe_obstacle)
-            await _wait_for_either(wait_until_resolved, self.stopping.wait)
+            await _wait_for_any(wait_until_resolved, self.stopping.wait)
             responder.close()
             nursery.cancel_scope.cancel()
+
+    async def _quarantine(self, damage: DataDamaged) -> bool:
+        """Stay up without serving or voting, so that the node can be repaired from another machine.
+
+        Returns True once the cluster has replaced or removed the data directory, and False at shutdown. A single node
+        raises ``damage`` instead.
+        """
+        if self.peers is None:
+            raise damage
+        if await self.peers.was_removed(logged_members=[]):
+            return True
+        node_id = self.config.node.id
+        self._log.error(describe_quarantine(node_id), reason=damage.message)
+        report = CorruptionReport(
+            node_id, self.identity.incarnation, self.random.bytes(limits.ID_BYTES), damage.message
+        )
+        responder = QuarantineResponder(self.config, self.clock)
+        await self._respond_until(responder, partial(self.peers.report_until_excluded, report))
+        if not self.stopping.is_set():
+            self._on_replaced(report.successor)
+        return self._replaced.is_set()
+
+    def _on_replaced(self, successor: bytes) -> None:
+        self.successor = successor
+        self._replaced.set()
 
     async def serve_as_member(self) -> bool:
         """Serve as a member until shutdown is requested, or its peers turn out to belong to another cluster.
 
-        Returns True, without having served, if the node was removed from its cluster.
+        Returns True if the node must restart with an empty data directory, because it was removed or is being repaired.
         """
         config = self.config
         with ExitStack() as stack:
@@ -183,22 +216,15 @@ class BrokerProcess:
                     needs_copy_support=self.peers is not None,
                     maps_free_space=True,
                 )
-            except DataDamaged:
-                if await _was_removed(self.peers):
-                    return True
-                raise
-            stack.callback(store.close)
-            # A crash may have interrupted the installation of a snapshot from the leader.
-            await _finish_installation(self.disk, store)
-            sync = new_sync(config.storage.sync, self.clock)
-            try:
+                stack.callback(store.close)
+                # A crash may have interrupted the installation of a snapshot from the leader.
+                await _finish_installation(self.disk, store)
+                sync = new_sync(config.storage.sync, self.clock)
                 node = new_node(
                     config, self.identity, self.disk, self.clock, self.random, sync, store.checkpointed_index
                 )
-            except DataDamaged:
-                if await _was_removed(self.peers):
-                    return True
-                raise
+            except DataDamaged as damage:
+                return await self._quarantine(damage)
             stack.callback(node.close)
             for repair in node.journal.repairs:
                 self._log.warning("repaired the Raft log at startup", repair=repair)
@@ -217,19 +243,23 @@ class BrokerProcess:
                     resolved = partial(self._wait_for_conflict, node, exists=False)
                     await self._reject_clients_until(self.peers, resolved, partial(self._describe_conflict, node))
                     return False
-            broker = self._new_broker(store, node)
+            try:
+                broker = self._new_broker(store, node)
+            except DataDamaged as damage:
+                return await self._quarantine(damage)
             stack.callback(self._record_damage, store, broker)
             if isinstance(sync, AutoSync):
                 sync.is_loop_idle = lambda: not (broker.connections or node.is_leader)
             broker.status.listener_status = self.listener_status
             broker.leadership.disk_watch.set_reserve(DiskReserve(self.disk))
             if self.peers is not None:
-                self.peers.attach(node, broker)
+                self.peers.attach(node, broker, self._on_replaced)
                 stack.callback(self.peers.detach)
             stack.callback(broker.replica.applier.close)
             stack.callback(broker.replica.snapshots.close)
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)
+            stack.callback(broker.replica.scan.close)
             # Exclude the objects created so far from garbage collection, which shortens its pauses.
             freeze_garbage()
             self._log_start(broker)
@@ -243,19 +273,23 @@ class BrokerProcess:
                 accepting = trio.CancelScope()
                 nursery.start_soon(_accept, accepting, broker, self.clients, nursery, self.connection_limits, self.tls)
                 wait_until_peers_conflict = partial(self._wait_for_conflict, node, exists=True)
-                await _wait_for_either(self.stopping.wait, wait_until_peers_conflict)
+                await _wait_for_any(self.stopping.wait, self._replaced.wait, wait_until_peers_conflict)
                 accepting.cancel()
                 self._log.info("broker stopping", connections=len(broker.connections))
                 await _shut_down(broker, lambda: self.is_stop_forced)
                 nursery.cancel_scope.cancel()
             broker.replica.checkpoint()
             self._log.info("broker stopped", applied=broker.applied_index)
-        return False
+        return self._replaced.is_set()
 
     def _record_damage(self, store: LmdbStore, broker: Broker) -> None:
-        """Keep a corrupt node stopped until it is rebuilt, unless it has the only copy of the data."""
+        """Quarantine a corrupt node from its next start on, unless it has the only copy of the data."""
         damage = broker.remote_nodes.comparison.damage or store.failure
-        if isinstance(damage, DataDamaged) and not broker.node.membership.is_only_voter:
+        if not isinstance(damage, DataDamaged):
+            return
+        if broker.node.membership.is_only_voter:
+            store.record_finding(damage)
+        else:
             damage_marker.store(self.disk, damage)
 
     async def _contact_peers(self, peers: PeerNetwork, node: Node) -> bool:
@@ -326,11 +360,6 @@ class BrokerProcess:
         )  # fmt: skip
 
 
-async def _was_removed(peers: PeerNetwork | None) -> bool:
-    """Ask the configured peers whether this node was removed, in which case its corrupt data no longer matters."""
-    return peers is not None and await peers.was_removed(logged_members=[])
-
-
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
     """Finish installing a received snapshot, if a crash interrupted that.
 
@@ -355,16 +384,16 @@ async def _accept(
         await listen.accept_clients(broker, listeners, nursery, connection_limits, tls)
 
 
-async def _wait_for_either(first: AsyncWait, second: AsyncWait) -> None:
-    """Run both functions until one of them returns."""
+async def _wait_for_any(*waits: AsyncWait) -> None:
+    """Run the functions until one of them returns."""
 
     async def run(wait: AsyncWait) -> None:
         await wait()
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run, first)
-        nursery.start_soon(run, second)
+        for wait in waits:
+            nursery.start_soon(run, wait)
 
 
 async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:

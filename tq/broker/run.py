@@ -17,6 +17,7 @@ from socket import socket
 import structlog
 import trio
 
+from tq import limits
 from tq.broker.leader.disk_watch import DiskReserve
 from tq.broker.offline import rebuild
 from tq.broker.process import BrokerProcess
@@ -49,10 +50,8 @@ def main(config: Config) -> int:
     raise_open_file_limit()
     failures: list[Exception] = []
     try:
-        # ``serve`` returns True if the node was removed from its cluster. The node then starts again as a new, empty
-        # one.
-        while trio.run(serve, config):
-            reset_removed_node(config)
+        while (incarnation := trio.run(serve, config)) is not None:
+            reset_node(config, incarnation)
     except* (TqError, EntryFailed, UnsupportedFormat) as group:
         failures = list(_flatten_errors(group))
     for signal_number in SIGNALS:
@@ -67,14 +66,14 @@ def main(config: Config) -> int:
     return 1 if failures else 0
 
 
-def reset_removed_node(config: Config) -> None:
-    """Move a removed node's files aside, so that it can be added again. Raise StorageFailed if the disk fails."""
+def reset_node(config: Config, incarnation: bytes) -> None:
+    """Move the node's files aside, so that it can join as ``incarnation``. Raise StorageFailed if the disk fails."""
     # The node has already run on this directory, so skip the check for a network file system.
     disk = open_disk(config.node.data_dir, may_be_remote=True)
     try:
         record = bootstrap.read_identity(disk)
         _, lost_directory = rebuild.begin(
-            disk, RealRandom(), config.node.id, None if record is None else record.cluster_id
+            disk, RealRandom(), config.node.id, None if record is None else record.cluster_id, incarnation
         )
     except OSError as error:
         raise StorageFailed(
@@ -83,15 +82,14 @@ def reset_removed_node(config: Config) -> None:
     finally:
         disk.unlock()
     structlog.get_logger("tq.broker").warning(
-        "this node was removed from the cluster. It moved its old files aside and is restarting as a new node",
+        "this node was removed from the cluster or is being repaired. It moved its old files aside and is restarting as a new node",
         node=config.node.id,
         files=lost_directory,
     )
 
 
-async def serve(config: Config) -> bool:
-    """Run the broker until it stops. Return True if the node was removed from its cluster and must restart as a new
-    node.
+async def serve(config: Config) -> bytes | None:
+    """Run the broker until it stops. If the node must restart with an empty data directory, return its new incarnation.
 
     Raises:
         ConfigError: An address or the data directory is unusable, or another broker is using it.
@@ -140,7 +138,7 @@ async def serve(config: Config) -> bool:
             addresses.check_peer_tls(config)
             peers = PeerNetwork(config, identity, read_secret(config.cluster.secret_file), clock, random)
             peer_listeners = listeners("node.peer_listen", config.node.peer_listen)
-        was_removed = False
+        must_reset = False
         process = BrokerProcess(
             config, disk, identity, peers, clients, connection_limits, tls, clock, random, web_launcher
         )
@@ -159,13 +157,15 @@ async def serve(config: Config) -> bool:
                     await process.wait_for_cluster(peers)
                 # ``serve_as_member`` also returns when peers turn out to belong to another cluster, and when that
                 # conflict ends. It is then called again.
-                while identity.is_formed and not (was_removed or process.stopping.is_set()):
-                    was_removed = await process.serve_as_member()
+                while identity.is_formed and not (must_reset or process.stopping.is_set()):
+                    must_reset = await process.serve_as_member()
                 nursery.cancel_scope.cancel()
             # Consume late signals, which trio would otherwise raise again.
             with trio.move_on_after(LAST_SIGNALS_S):
                 await handle_stop_signals(signals, process)
-        return was_removed and not process.stopping.is_set()
+        if not must_reset or process.stopping.is_set():
+            return None
+        return process.successor or random.bytes(limits.ID_BYTES)
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:

@@ -154,6 +154,7 @@ class NodeStatus(TypedDict, total=False):
     log_format: int
     store_format: int
     disagreements: dict[str, int]  # The first log entry for which each of these members had another outcome.
+    corrupt_nodes: dict[str, str]  # The reason for each member that has reported corruption, including this one.
     serving: bool
     disk_free_bytes: int
     disk_free_min_bytes: int

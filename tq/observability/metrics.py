@@ -291,6 +291,7 @@ def _peer_metrics(stats: NodeStats) -> Iterable[Metric]:
     replicas = stats["replicas"]
     yield Counter("tq_replica_comparisons", "Outcomes of log entries compared with other nodes", replicas["compared"])
     yield Gauge("tq_replicas_disagreeing", "Members whose state differs from this node's", replicas["disagreeing"])
+    yield Gauge("tq_replicas_corrupt", "Members that report corrupt data, including this node", replicas["corrupt"])
     relayed = Gauge(
         "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
     )  # fmt: skip

@@ -142,6 +142,11 @@ def find_rejection(status: ClusterStatus, name: str) -> str | None:
     return next((str(connection["refused"]) for connection in connections if connection.get("refused")), None)
 
 
+def find_corrupt_nodes(status: ClusterStatus) -> dict[str, str]:
+    """Return the reason for each member that has reported corrupt data."""
+    return {id: reason for node in status.get("nodes", []) for id, reason in (node.get("corrupt_nodes") or {}).items()}
+
+
 def is_down(node: NodeStatus) -> bool:
     """Return whether a node should be reported as down.
 
@@ -252,6 +257,7 @@ class _ClusterView:
     add_command: str
     is_single_node: bool
     has_quorum: bool
+    corrupt_nodes: Mapping[str, str]
 
     @classmethod
     def from_status(cls, status: ClusterStatus) -> _ClusterView:
@@ -276,6 +282,7 @@ class _ClusterView:
             add_command=_format_add_command(status),
             is_single_node=len(nodes) == 1,
             has_quorum=reachable_voter_count * 2 > voter_count,
+            corrupt_nodes=find_corrupt_nodes(status),
         )
 
     def list_connected_to(self, name: str) -> list[str]:
@@ -479,6 +486,19 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
     return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
 
 
+def _check_corruption(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
+    """Return a problem if the node has reported corrupt data."""
+    name = node["id"]
+    if name not in cluster.corrupt_nodes:
+        return []
+    state = "keeps serving until it needs that data" if node.get("reachable") else "is not serving"
+    text = f"{name} has corrupt data, and {state}: {cluster.corrupt_nodes[name]}"
+    action, command = "repair it", quote_command("tq cluster add {}", name)
+    if cluster.corrupt_nodes.keys() >= cluster.is_reachable.keys():
+        action, command = "restore the data, because no node is intact", RESTORE_COMMAND
+    return [Problem("corrupt", "now", text, name, action=action, command=command)]
+
+
 def _check_replica(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     """Return a problem if other nodes report that this node applied a log entry differently."""
     indexes = {
@@ -503,7 +523,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
 
     If the node is down, only that and a corrupt store are reported.
     """
-    problems = _check_replica(node, cluster)
+    problems = _check_corruption(node, cluster) or _check_replica(node, cluster)
 
     def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
         problems.append(Problem(code, urgency, text, node["id"], action=action, command=command))

@@ -583,6 +583,11 @@ class Leader:
         responsive = [progress for progress in others if progress.match_index and progress.last_response_s >= since_s]
         return len(responsive) + 1 > len(voters) // 2
 
+    def is_caught_up(self, peer: str) -> bool:
+        """Return whether a peer is responding and is keeping up with the log."""
+        progress = self.progress.get(peer)
+        return progress is not None and self._is_active(progress) and peer not in self.missing_bytes()
+
     def is_ready_to_vote(self, peer: str) -> bool:
         """Return whether a non-voter has stayed caught up for long enough to be promoted."""
         progress = self.progress.get(peer)

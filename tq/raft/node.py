@@ -257,6 +257,10 @@ class Node:
         """Return how many bytes each lagging peer still needs. See ``Leader.missing_bytes``."""
         return self._leader.missing_bytes()
 
+    def is_caught_up(self, member: str) -> bool:
+        """Return whether a member is responding to this node as its leader, and is keeping up with the log."""
+        return self._leader.is_caught_up(member)
+
     def is_unavailable(self, member: str) -> bool:
         """Return whether a member has stopped responding to this node as its leader."""
         return self._leader.is_unavailable(member)

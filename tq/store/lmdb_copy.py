@@ -22,17 +22,24 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import lmdb
 
 from tq import portability
 from tq.errors import Unsupported
 from tq.limits import MIB
-from tq.store.lmdb_rows import Batch, Database, read_batches
-from tq.store.store import CopyAborted, CopyFailed
+from tq.store.finding import StoredFinding
+from tq.store.lmdb_file import CORRUPTION_ERRORS, build_corruption_error
+from tq.store.lmdb_pages import CorruptPage, Pages, find_headers
+from tq.store.lmdb_rows import Database, read_batches
+from tq.store.lmdb_verify import verify_commit
+from tq.store.store import CopyAborted, CopyFailed, RowPosition
 from tq.store.tables import Table
 from tq.store.txn import Pair
+from tq.system import File
+
+_Step = TypeVar("_Step")
 
 PIPE_BYTES = 1 * MIB
 VERIFY_PAUSE_S = 0.001  # Verification needs the GIL, so it leaves the event loop this much time after each batch.
@@ -53,14 +60,17 @@ class LmdbCopy:
 
     def __init__(
         self, environment: lmdb.Environment, txn: Any, databases: Sequence[Database], applied_index: int, path: str,
-        fail: Callable[[lmdb.Error], NoReturn], on_close: Callable[[LmdbCopy], None],
+        file: File, finding: StoredFinding, on_close: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
         self.applied_index = applied_index  # The log index of the checkpoint being copied.
         self._environment = environment
         self._txn = txn  # The read transaction that keeps the checkpoint unchanged.
         self._databases = databases
         self._path = path
-        self._fail = fail  # Marks the whole store as failed, and raises.
+        self._file = file
+        self._finding = finding
+        # Later commits overwrite the header, so it is read now.
+        self._header = next((header for header in reversed(find_headers(file)) if header.commit_id == txn.id()), None)
         self._on_close = on_close
         self._lock = threading.Lock()  # guards the pipe, whose descriptor can be reused once it is closed
         self._aborted = threading.Event()
@@ -70,35 +80,54 @@ class LmdbCopy:
         self._is_complete = False  # The thread has written the whole copy to the pipe.
 
     def verify(self) -> Iterator[int]:
-        for batch in self._read_batches():
-            yield batch.size
+        for size, _position in self._run_steps(self._verify_pages(RowPosition())):
+            yield size
             self._aborted.wait(VERIFY_PAUSE_S)
+
+    def verify_part(self, start: RowPosition, size: int) -> RowPosition | None:
+        for step_bytes, position in self._run_steps(self._verify_pages(start)):
+            if (size := size - step_bytes) <= 0:
+                return position
+            self._aborted.wait(VERIFY_PAUSE_S)
+        return None
 
     def read_rows(self) -> Iterator[tuple[Table, list[Pair]]]:
         """Yield all rows in verified batches, in key order. Raises CopyAborted or DataDamaged."""
-        return ((batch.table, batch.to_rows()) for batch in self._read_batches())
-
-    def _read_batches(self) -> Iterator[Batch]:
         for table in Table:
-            batches = read_batches(self._txn, self._databases, table)
-            while batch := self._read_batch(batches):
-                yield batch
+            for batch in self._run_steps(read_batches(self._txn, self._databases, table)):
+                yield table, batch.to_rows()
 
-    def _read_batch(self, batches: Iterator[Batch]) -> Batch | None:
-        with self._lock:
-            if self._aborted.is_set():
-                raise CopyAborted
-            try:
-                return next(batches, None)
-            except lmdb.Error as error:
-                self._fail(error)
+    def _verify_pages(self, start: RowPosition) -> Iterator[tuple[int, RowPosition]]:
+        if self._header is None:
+            raise CorruptPage("the header of the last commit is invalid")
+        yield from verify_commit(Pages(self._file, self._header), start)
+
+    def _run_steps(self, steps: Iterator[_Step]) -> Iterator[_Step]:
+        """Yield from ``steps``, and keep the transaction from ending during each one."""
+        while True:
+            with self._lock:
+                if self._aborted.is_set():
+                    raise CopyAborted
+                try:
+                    step = next(steps, None)
+                except (CorruptPage, lmdb.Error, OSError) as error:
+                    self._report_corruption(error)
+            if step is None:
+                return
+            yield step
+
+    def _report_corruption(self, error: Exception) -> NoReturn:
+        """Record a finding, and raise DataDamaged. The caller holds the lock, so the store still has this file."""
+        damage = build_corruption_error(self._path, str(error))
+        self._finding.record(damage.message)
+        raise damage from error
 
     def read(self) -> bytes:
         """Return the next bytes of the database copy, or empty bytes at its end.
 
         The first call starts a thread that writes the copy to a pipe, and each call reads from that pipe. If the thread
-        failed, its error is raised once the pipe is empty. The error is CopyFailed if only the copy is affected. Any
-        other LMDB error is reported as a failure of the store. Raises CopyAborted after ``abort``.
+        failed, its error is raised once the pipe is empty. The error is DataDamaged if the store is corrupt, and
+        otherwise CopyFailed. Raises CopyAborted after ``abort``.
         """
         with self._lock:
             if self._aborted.is_set():
@@ -111,10 +140,12 @@ class LmdbCopy:
             assert self._thread is not None
             self._thread.join()
             error, is_complete = self._error, self._is_complete
-        if isinstance(error, lmdb.IncompatibleError):  # LMDB walked fewer pages than it had counted
-            raise CopyFailed(f"cannot copy {self._path}: it contains unreferenced pages ({error})")
+            if isinstance(error, lmdb.IncompatibleError):  # LMDB walked fewer pages than it had counted
+                raise CopyFailed(f"cannot copy {self._path}: it contains unreferenced pages ({error})")
+            if isinstance(error, CORRUPTION_ERRORS):
+                self._report_corruption(error)
         if error is not None:
-            self._fail(error)
+            raise CopyFailed(f"cannot copy {self._path}: {error}")
         if not is_complete:
             raise CopyFailed(
                 f"the copy of {self._path} is incomplete: {UNSUPPORTED_BUILD if _is_unpatched() else 'lmdb failed'}"

@@ -49,9 +49,9 @@ CORRUPTION_ERRORS: Final = (
 )
 
 REPAIR_ADVICE: Final = (
-    "Check the disk. In a cluster, run `tq cluster rebuild` on this node while the other nodes keep running. On a "
-    "single node, run `tq restore DATA_DIR --config FILE --salvage`, which lists any data that is lost, or restore a "
-    "backup"
+    "Check the disk. In a cluster, run `tq cluster add NODE` while this node's broker is running, or `tq cluster "
+    "rebuild` on this node while it is stopped. On a single node, run `tq restore DATA_DIR --config FILE --salvage`, "
+    "which lists any data that is lost, or restore a backup"
 )
 
 _SPACE_ERRORS = (errno.EFAULT, errno.ENOSPC, errno.EDQUOT)
@@ -208,10 +208,7 @@ def check_format(stored_format: bytes | None, path: str) -> None:
 
 def read_applied_index(txn: lmdb.Transaction[bytes], meta: lmdb_rows.Database) -> int:
     """Return the last log entry that a transaction's state contains. Raises ``lmdb.Error``."""
-    stored = txn.get(APPLIED_INDEX, db=meta)
-    if stored is not None and lmdb_rows.has_checksums(txn, meta):
-        stored = lmdb_rows.strip_checksum(Table.META, APPLIED_INDEX, stored)
-    return unpack_index(stored)
+    return unpack_index(lmdb_rows.read_meta(txn, meta, APPLIED_INDEX))
 
 
 def translate_error(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:

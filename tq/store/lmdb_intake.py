@@ -8,7 +8,8 @@ name until the installation has finished.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 import lmdb
 
@@ -20,6 +21,7 @@ from tq.store.tables import Table
 from tq.store.txn import Pair
 from tq.system import RealDisk, RealFile
 
+CONVERSION_SPACE_FACTOR = 2  # The converted file is larger than the original, and the log grows in the meantime.
 SYNC_BYTES = 16 * limits.MIB  # sync this often, so that the final sync is short
 
 
@@ -83,11 +85,34 @@ class LmdbIntake:
         file.sync()
         file.close()
         self._file = None
-        try:
-            with lmdb_file.open_read_only(self._disk.real_path(self._directory)) as environment:
-                _validate(environment, applied_index, real_path)
-        except lmdb.Error as error:
-            raise lmdb_file.translate_error(error, real_path) from error
+        with self._read() as (txn, databases):
+            lmdb_file.check_format(txn.get(STORE_FORMAT_KEY), real_path)
+            snapshot_index = lmdb_file.read_applied_index(txn, databases[Table.META])
+        if snapshot_index != applied_index:
+            raise lmdb_file.build_corruption_error(
+                real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"
+            )
+
+    def read_meta(self, key: bytes) -> bytes | None:
+        with self._read() as (txn, databases):
+            return lmdb_rows.read_meta(txn, databases[Table.META], key)
+
+    def add_checksums(self, on_progress: Callable[[int], None]) -> None:
+        with self._read() as (txn, databases):
+            needed_bytes = CONVERSION_SPACE_FACTOR * os.path.getsize(self._disk.real_path(self._path))
+            if lmdb_rows.has_checksums(txn, databases[Table.META]) or self._disk.free_bytes() < needed_bytes:
+                return
+
+            def read_rows() -> Iterator[tuple[Table, list[Pair]]]:
+                for table in Table:
+                    for batch in lmdb_rows.read_batches(txn, databases, table):
+                        yield table, batch.to_rows()
+                        on_progress(batch.size)
+
+            applied_index = lmdb_file.read_applied_index(txn, databases[Table.META])
+            # This unlinks the snapshot from the staging directory, but the open transaction can still read it.
+            self.write_rows(read_rows(), with_checksums=True)
+        self.finish(applied_index)
 
     def drop(self) -> None:
         """Close and delete the staging file and its directory."""
@@ -127,14 +152,13 @@ class LmdbIntake:
         self.drop()  # remove the leftovers of an interrupted intake
         self._disk.make_directory(self._directory)
 
-
-def _validate(environment: lmdb.Environment, applied_index: int, real_path: str) -> None:
-    """Check the snapshot's tables, format and index."""
-    databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
-    with environment.begin(db=databases[Table.META]) as txn:
-        lmdb_file.check_format(txn.get(STORE_FORMAT_KEY), real_path)
-        snapshot_index = lmdb_file.read_applied_index(txn, databases[Table.META])
-    if snapshot_index != applied_index:
-        raise lmdb_file.build_corruption_error(
-            real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"
-        )
+    @contextmanager
+    def _read(self) -> Iterator[tuple[lmdb.Transaction[bytes], list[lmdb_rows.Database]]]:
+        """Open the staging file, and yield a transaction on its META table together with all tables."""
+        try:
+            with lmdb_file.open_read_only(self._disk.real_path(self._directory)) as environment:
+                databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
+                with environment.begin(db=databases[Table.META]) as txn:
+                    yield txn, databases
+        except lmdb.Error as error:
+            raise lmdb_file.translate_error(error, self._disk.real_path(self._path)) from error

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import mmap
 import struct
+import sys
 from collections.abc import Iterator
+from operator import lt
 from typing import Final, NamedTuple
 
 from tq import limits
@@ -22,19 +24,27 @@ from tq.system import File
 _SIGNATURE: Final = struct.Struct("=II").pack(0xBEEFC0DE, 1)  # The magic number and the data version.
 _FREE_TREE_AT: Final = 24  # Within a header.
 _MAIN_TREE_AT: Final = 72
-_TREE: Final = struct.Struct("=32xQQ")  # row count, root page
+_TREE: Final = struct.Struct("=4xH26xQQ")  # flags, row count, root page
 _PAGE: Final = struct.Struct("=Q2xHH2x")  # page number, flags, end of the node offsets
 _NODE: Final = struct.Struct(
     "=IHH"
 )  # value size, flags, key size. In a branch, the first two are the child's page number.
 _NUMBER: Final = struct.Struct("=Q")
-_BRANCH, _LEAF = 1, 2
+_OVERFLOW_PAGE: Final = struct.Struct("=Q2xHI")  # page number, flags, page count
+_BRANCH, _LEAF, _OVERFLOW = 1, 2, 4
+_DEPTH_MAX: Final = 32  # LMDB's limit
+_ABOVE_ALL_KEYS: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 _HAS_OVERFLOW: Final = 1
 _NO_PAGE: Final = (1 << 64) - 1
 _VALUE_BYTES_MAX: Final = 256 * limits.MIB  # Far above any real row. It limits what a corrupt size can allocate.
 
 
+class CorruptPage(Exception):
+    """A page or one of its rows is invalid."""
+
+
 class Tree(NamedTuple):
+    flags: int
     row_count: int
     root: int
 
@@ -104,6 +114,49 @@ class Pages:
             yield None
         else:
             yield from (self._read_row(page.data, offset) for offset in page.node_offsets)
+
+    def has_readable_free_list(self) -> bool:
+        return None not in self._read_tree(_FREE_TREE_AT)
+
+    def read_rows_strictly(self, tree: Tree, after: bytes = b"") -> Iterator[Pair]:
+        """Yield a table's rows with keys above ``after``. Raises CorruptPage unless a search would find each one."""
+        # Each entry is a page, its depth, and the range of keys for which a search arrives there.
+        stack = [] if tree.root == _NO_PAGE else [(tree.root, 1, b"", _ABOVE_ALL_KEYS)]
+        while stack:
+            number, depth, low, high = stack.pop()
+            page = self._read_page(number)
+            if page is None or depth > _DEPTH_MAX or max(page.node_offsets) + _NODE.size > len(page.data):
+                raise CorruptPage(f"page {number} is invalid")
+            data, offsets = page.data, page.node_offsets
+            nodes = [(offset + _NODE.size, *_NODE.unpack_from(data, offset)) for offset in offsets]
+            keys = [data[start : start + key_size] for start, _size, _flags, key_size in nodes]
+            if not page.is_leaf:
+                keys[0] = low  # A search ignores a branch's first key.
+            ends = [*keys[1:], high]
+            if keys[0] < low or not all(map(lt, keys, ends)):
+                raise CorruptPage(f"the keys in page {number} are out of order")
+            if not page.is_leaf:
+                children = reversed(list(zip(offsets, keys, ends, strict=True)))
+                stack += [(_read_child(data, at), depth + 1, key, end) for at, key, end in children if end > after]
+                continue
+            for key, (start, size, flags, key_size) in zip(keys, nodes, strict=True):
+                if key > after:
+                    at = start + key_size
+                    value = self._read_overflow(data[at : at + _NUMBER.size], size) if flags else data[at : at + size]
+                    if flags & ~_HAS_OVERFLOW or len(value) != size:
+                        raise CorruptPage(f"a row in page {number} is invalid")
+                    yield key, value
+
+    def _read_overflow(self, reference: bytes, size: int) -> bytes:
+        """Return a large value. Raises CorruptPage unless its first page has a matching header."""
+        number = int.from_bytes(reference, sys.byteorder)
+        if number < self._page_count and size <= _VALUE_BYTES_MAX:
+            data = self._file.read(number * self._page_bytes, _PAGE.size + size)
+            stored_number, flags, count = _OVERFLOW_PAGE.unpack_from(data)
+            fits = len(data) <= count * self._page_bytes and number + count <= self._page_count
+            if stored_number == number and flags == _OVERFLOW and fits:
+                return data[_PAGE.size :]
+        raise CorruptPage(f"the large value at page {number} is invalid")
 
     def _read_tree(self, offset: int) -> Iterator[Pair | None]:
         for number in self.list_leaves(Tree(*_TREE.unpack_from(self._header.fields, offset))):

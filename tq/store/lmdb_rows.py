@@ -53,6 +53,12 @@ def has_checksums(txn: lmdb.Transaction[bytes], meta: Database) -> bool:
     return bool(txn.get(STORE_FORMAT_KEY, db=meta) == FORMAT_ROW[1])
 
 
+def read_meta(txn: lmdb.Transaction[bytes], meta: Database, key: bytes) -> bytes | None:
+    """Return a row of the META table in either store format. Raises ``lmdb.Error``."""
+    stored = txn.get(key, db=meta)
+    return strip_checksum(Table.META, key, stored) if stored is not None and has_checksums(txn, meta) else stored
+
+
 def append_checksums(table: Table, keys: Sequence[bytes], values: Sequence[bytes]) -> list[bytes]:
     """Return the values as format 2 stores them."""
     checksums = map(crc32c, map(add, keys, values), repeat(int(table)))

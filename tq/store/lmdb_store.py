@@ -16,7 +16,8 @@ handles what LMDB does not:
 - A snapshot from another node is staged in a separate directory, synced, validated, and renamed over the
   store's file. The lock file is removed first, because its reader table describes the old file.
 - Any call can encounter a corrupt page, which raises DataDamaged. Any other write error means that the disk is full or
-  broken, and raises StorageFailed. Both close the store and are never retried.
+  broken, and raises StorageFailed. Both close the store and are never retried. Corruption that only a copy
+  encounters is recorded instead (``finding.py``).
 - LMDB has no checksums, so format 2 adds one to every row (``lmdb_rows.py``). A store is created in format 1, which
   older releases can open and receive as a snapshot, and is converted once its cluster can no longer be downgraded.
   A corrupt page structure can also abort the process through an assertion in LMDB.
@@ -40,6 +41,7 @@ from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.model.enums import UNCHECKED_STORE_FORMAT
 from tq.store import lmdb_copy, lmdb_file, lmdb_sync
 from tq.store.buffered_txn import BufferedTxn
+from tq.store.finding import StoredFinding
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_sync import CommitSync
@@ -80,6 +82,7 @@ class LmdbStore:
         self._maps_free_space = maps_free_space
         self._closed = False
         self.failure: DataDamaged | StorageFailed | None = None
+        self._finding = StoredFinding(disk, directory)
         self._is_map_full = False  # LMDB rejects all use of the transaction once the memory map is full.
         self._open_copies: list[LmdbCopy] = []  # The copies in progress, for snapshots and backups.
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
@@ -177,6 +180,13 @@ class LmdbStore:
     def format(self) -> int:
         return STORE_FORMAT if self._txn.has_checksums else UNCHECKED_STORE_FORMAT
 
+    @property
+    def finding(self) -> str | None:
+        return self._finding.text
+
+    def record_finding(self, damage: DataDamaged) -> None:
+        self._finding.record(damage.message)
+
     def add_checksums_if_small(self) -> None:
         if not self._txn.has_checksums and self.statistics().used_bytes <= ONLINE_CONVERSION_BYTES_MAX:
             self._txn.add_checksums()
@@ -269,7 +279,8 @@ class LmdbStore:
             self._databases,
             self._index,
             self._path,
-            self.fail,
+            self._file,
+            self._finding,
             self._forget_copy,
         )
         self._open_copies.append(copy)
@@ -313,6 +324,7 @@ class LmdbStore:
             old_store.callback(self._file.close)
             old_store.callback(self._environment.close)
             intake.install()
+            self._finding.clear()
             self._closed = False
             self._open(is_durable=True)
             return old_store.pop_all().close

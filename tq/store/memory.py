@@ -24,6 +24,7 @@ from tq.store.store import (
     STORE_FORMAT_KEY,
     BadKey,
     CopyAborted,
+    RowPosition,
     StoreFull,
     StoreIntake,
     StoreStatistics,
@@ -262,6 +263,9 @@ class MemoryCopy:
     def verify(self) -> Iterator[int]:
         return iter(())
 
+    def verify_part(self, start: RowPosition, size: int) -> RowPosition | None:
+        return None
+
     def read(self) -> bytes:
         """Return the next chunk of the copy, or no bytes at its end. Raises CopyAborted if the copy was aborted."""
         if self.is_aborted:
@@ -322,6 +326,13 @@ class MemoryIntake:
         state.checkpoint(applied_index)
         self.state = state
 
+    def read_meta(self, key: bytes) -> bytes | None:
+        assert self.state is not None
+        return self.state.txn.get(Table.META, key)
+
+    def add_checksums(self, on_progress: Callable[[int], None]) -> None:
+        """Do nothing, because rows in memory need no checksums."""
+
     def install(self) -> None:
         """Do nothing, because ``adopt`` is both instant and durable."""
 
@@ -349,6 +360,7 @@ class MemoryStore:
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
         self._should_fail_checkpoint = False  # A test has asked for the next checkpoint to fail.
         self.failure: StorageFailed | None = None
+        self.finding: str | None = None
         self._closed = False
         self._txn.put(Table.META, STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"))
         self._commit()
@@ -477,6 +489,7 @@ class MemoryStore:
         self._check_open()
         self.end_checkpoint()
         self._abort_all_copies()
+        self.finding = None
         if self._crash_point is not None:
             self._crash_point()
         self._tables[:] = intake.state.tables

@@ -12,7 +12,8 @@ run on another thread. Only one checkpoint is in progress at a time.
   transaction.
 - All calls come from one thread, except where a copy or an intake states otherwise.
 - After ``StoreFull``, the transaction is unusable. The caller must call ``rollback()`` and ``grow()``, and then reapply
-  the entries after ``committed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently.
+  the entries after ``committed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently,
+  unless a copy raises ``DataDamaged``. That only sets ``finding``.
 - A copy contains the last commit. While it is open, the store cannot reuse the pages that it frees, so the caller must
   watch the free disk space. Growth or a rollback aborts it, and its ``read`` then raises ``CopyAborted``.
 """
@@ -20,7 +21,7 @@ run on another thread. Only one checkpoint is in progress at a time.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from attrs import frozen
 
@@ -74,6 +75,13 @@ class StoreStatistics:
     readers_ended: int  # copies that the store aborted
 
 
+class RowPosition(NamedTuple):
+    """A position among all rows of a store. The default precedes the first row."""
+
+    table: int = 0
+    key: bytes = b""
+
+
 class StoreCopy(Protocol):
     """A byte stream of one checkpoint, for ``Store.intake`` of another store of the same kind."""
 
@@ -85,6 +93,13 @@ class StoreCopy(Protocol):
         """Check every row of the copy, and yield the bytes that each short step has checked.
 
         Do this before the first ``read``, on the same thread. Raises CopyAborted or DataDamaged.
+        """
+        ...
+
+    def verify_part(self, start: RowPosition, size: int) -> RowPosition | None:
+        """Check about ``size`` bytes of the rows after ``start``. Return the last one, or None at the store's end.
+
+        Raises CopyAborted or DataDamaged.
         """
         ...
 
@@ -126,6 +141,17 @@ class StoreIntake(Protocol):
         """Make the complete snapshot durable, and check that it holds the state at ``applied_index``.
 
         Raises DataDamaged, Unsupported (for another store format), StorageFailed or OSError.
+        """
+        ...
+
+    def read_meta(self, key: bytes) -> bytes | None:
+        """Return a row of the finished snapshot's META table. Raises DataDamaged or StorageFailed."""
+        ...
+
+    def add_checksums(self, on_progress: Callable[[int], None]) -> None:
+        """Convert the finished snapshot to ``STORE_FORMAT``, unless the disk has no space for a second copy.
+
+        ``on_progress`` receives the bytes of each converted batch. The exceptions are those of ``finish``.
         """
         ...
 
@@ -179,6 +205,11 @@ class Store(Protocol):
     @property
     def failure(self) -> DataDamaged | StorageFailed | None:
         """The error that has closed the store, if any."""
+        ...
+
+    @property
+    def finding(self) -> str | None:
+        """A description of corruption that was found without closing the store. It lasts until ``adopt``."""
         ...
 
     def add_checksums_if_small(self) -> None:

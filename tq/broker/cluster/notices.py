@@ -22,6 +22,7 @@ class Notice(enum.IntEnum):
     REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
     OUTCOMES = JOIN_REQUEST + 4  # See ``replica_comparison.py``.
     READERS = JOIN_REQUEST + 5  # See ``reader_notices.py``.
+    CORRUPTION = JOIN_REQUEST + 6  # See ``corruption_reports.py``.
 
 
 _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] for kind in Notice}

@@ -10,6 +10,7 @@ from typing import Any
 from tq.broker.authn.authentication import PrincipalId
 from tq.broker.cluster.address_change import AddressAnnouncer
 from tq.broker.cluster.clock_skew import ClockSkewMonitor, ClockState
+from tq.broker.cluster.corruption_reports import CorruptionReports
 from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.cluster.reader_notices import ReaderNotices
 from tq.broker.cluster.relay import Relay, RelaySink
@@ -65,6 +66,7 @@ class RemoteNodes:
             context.clock, is_bootstrapping=node.term == 0 and context.id in node.membership.voters,
         )  # fmt: skip
         self.comparison = ReplicaComparison(context)
+        self.corruption = CorruptionReports(context)
         self.reader_notices = ReaderNotices(context)
         self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(MEMBERSHIP_FORMAT))
 

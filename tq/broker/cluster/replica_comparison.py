@@ -180,6 +180,6 @@ class ReplicaComparison:
             return None
         return DataDamaged(
             f"this node's store is corrupt: a majority of the voters ({join_names(sorted(agreeing))}) agree on the "
-            f"outcome of log entry {index}, and this node's outcome differs. Check its disk and memory, and run "
-            f"{REBUILD_COMMAND} on it while the other nodes keep running"
+            f"outcome of log entry {index}, and this node's outcome differs. Check its disk and memory. Then start it "
+            f"and run `tq cluster add {self._context.id}`, or run {REBUILD_COMMAND} on it while it is stopped"
         )

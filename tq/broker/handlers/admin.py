@@ -205,6 +205,8 @@ class AdminHandlers:
             for node in status["nodes"]:
                 public = node.pop("public_warnings", None)
                 if not sees_all:
+                    if corrupt := node.get("corrupt_nodes"):  # A reason can contain the key of any queue's row.
+                        node["corrupt_nodes"] = dict.fromkeys(corrupt, "its log has the details")
                     node["warnings"] = (
                         legacy_text.find_public_warnings(node["warnings"] or ()) if public is None else public
                     )

@@ -26,6 +26,7 @@ from tq.broker.leader.leases import LeaseTable, session_lost_error
 from tq.broker.leader.limit_waits import LimitWaits
 from tq.broker.leader.membership import MembershipManager
 from tq.broker.leader.name_admission import NameAdmission
+from tq.broker.leader.node_repair import NodeRepair
 from tq.broker.leader.node_replacement import NodeReplacement
 from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.proposer import Proposer
@@ -133,8 +134,12 @@ class Leadership:
         self.node_replacement = NodeReplacement(
             node, context.id, context.cluster_id, router.reachable, context.wake, log
         )
+        self._repair = NodeRepair(context, remote_nodes, self.node_replacement, self.transfer)
         self.membership = MembershipManager(
-            context, self.node_replacement, lambda: format_gate.format_error(MEMBERSHIP_FORMAT, node.is_unavailable)
+            context,
+            self.node_replacement,
+            self._repair,
+            lambda: format_gate.format_error(MEMBERSHIP_FORMAT, node.is_unavailable),
         )  # A dead node must not block its own replacement.
 
     def on_elected(self) -> None:
@@ -191,6 +196,7 @@ class Leadership:
         runs the background services, such as lease expiry and timers.
         """
         self.transfer.run_once()
+        self._repair.run_once()
         self.replication_progress.run_once()
         for service in self.services:
             service.run_once()

@@ -14,6 +14,7 @@ from tq import limits
 from tq.broker.cluster.join import JoinRequest
 from tq.broker.core.context import NodeContext
 from tq.broker.leader.join_requests import JoinRequests
+from tq.broker.leader.node_repair import NodeRepair
 from tq.broker.leader.node_replacement import AdmissionCallback, NodeReplacement, parse_node_id, parse_node_ids
 from tq.config import PeerEntry
 from tq.errors import Backpressure, InvalidRequest, TqError
@@ -31,7 +32,11 @@ class MembershipManager:
     """
 
     def __init__(
-        self, context: NodeContext, node_replacement: NodeReplacement, format_error: Callable[[], TqError | None]
+        self,
+        context: NodeContext,
+        node_replacement: NodeReplacement,
+        repair: NodeRepair,
+        format_error: Callable[[], TqError | None],
     ) -> None:
         self.join_requests = JoinRequests(context)
         # Returns the nodes whose connections this node currently rejects. This and the next function are placeholders,
@@ -46,6 +51,7 @@ class MembershipManager:
         self._has_peer_listener = len(context.config.cluster.peers) > 1
         self._log = context.log
         self._node_replacement = node_replacement
+        self._repair = repair
         # Returns an error while some node is too old to read membership changes, or else None.
         self._format_error = format_error
 
@@ -75,6 +81,11 @@ class MembershipManager:
         for name in replaced:
             # Passing None instead of a data directory's ID only validates the replacement.
             self._node_replacement.replace(name, None, _ignore_result)
+            self._repair.check_source(name)
+        for name in to_add:
+            if name not in replaced and self._repair.is_needed(name):
+                self._repair.check(name)
+                replaced.append(name)
         removed = [name for name in to_remove if name in membership.former_members]
         to_remove = [name for name in to_remove if name not in removed]
         for name in to_remove:
@@ -92,7 +103,7 @@ class MembershipManager:
         """Add a node that has asked to join, as a non-voting member. It becomes a voter when it has caught up.
 
         If the node is being removed, this cancels the removal. If it is a member that has connected with an empty data
-        directory, that directory replaces its old one.
+        directory, that directory replaces its old one. A corrupt member is repaired.
 
         Raises:
             NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.
@@ -100,7 +111,11 @@ class MembershipManager:
         name = parse_node_id(name)
         self._node_replacement.check_is_leader()
         if (incarnation := self._find_empty_directory(name)) is not None:
+            self._repair.check_source(name)
             self._node_replacement.replace(name, incarnation, done)
+            return
+        if self._repair.is_needed(name):
+            self._node_replacement.replace(name, self._repair.prepare(name), done, is_repair=True)
             return
         self._check_no_change_pending()
         # Only a limited number of such requests may be waiting to be committed.

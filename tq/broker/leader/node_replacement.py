@@ -44,12 +44,12 @@ class NodeReplacement:
         self._waiting: list[tuple[str, bytes, int, AdmissionCallback]] = []
         self._removals: list[tuple[int, int, AdmissionCallback]] = []  # (term, log index, callback)
 
-    def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
+    def replace(self, name: object, incarnation: object, done: AdmissionCallback, *, is_repair: bool = False) -> None:
         """Let the member ``name`` rejoin the cluster with a new data directory, for example after it lost its disk.
 
         ``incarnation`` is the new directory's ID. ``done`` is called when the log entry that admits the directory is
         committed. If ``incarnation`` is None, this only validates that a replacement is possible, and calls ``done``
-        immediately.
+        immediately. ``is_repair`` means that ``NodeRepair`` has validated the request, and the member may be running.
 
         Raises:
             NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.
@@ -66,7 +66,8 @@ class NodeReplacement:
         is_admitted = record is not None and record.incarnation == incarnation
         # A repeated request proposes nothing new, and only waits for the existing log entry.
         if not (is_admitted or self.is_pending(name, incarnation)):
-            self._check_can_replace(name)
+            if not is_repair:
+                self._check_can_replace(name)
             _, index = self._node.replace_voter(name, incarnation)
             self._log.warning("replacing a node's data directory", peer=name, index=index)
         self.wait_for_admission(name, incarnation, done)

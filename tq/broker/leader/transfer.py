@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from tq.broker.cluster.clock_skew import ClockSkewMonitor, ClockState
 from tq.broker.core.context import NodeContext
 from tq.errors import Backpressure, InvalidRequest
@@ -29,13 +31,14 @@ class LeadershipTransfer:
     def is_in_progress(self) -> bool:
         return self._node.transfer_target is not None
 
-    def try_start(self, reason: str) -> bool:
+    def try_start(self, reason: str, among: Collection[str] | None = None) -> bool:
         """Start a transfer to the most up-to-date eligible voter, and return whether it started. ``reason`` is logged.
 
         No transfer starts if this node is not the leader or no voter is eligible. This method does not wait. A transfer
         ends within the longest election timeout, and it has succeeded if this node is then no longer the leader.
+        ``among`` restricts the choice of voters.
         """
-        eligible = self._eligible_peers()
+        eligible = [peer for peer in self._eligible_peers() if among is None or peer in among]
         if not self._node.is_leader or not eligible:
             return False
         self._start(None, eligible, reason)

@@ -10,6 +10,7 @@ identity.
 - After an interruption at any point, repeating the call completes the work. The incarnation stays the same, so the
   cluster gives the same response.
 - A removed node does all this automatically when it starts and a peer reports its removal. It then waits to be added.
+  So does a corrupt node when a peer reports that its directory was replaced (``leader/node_repair.py``).
 """
 
 from __future__ import annotations
@@ -49,13 +50,15 @@ def is_rebuilt(disk: Disk, node_id: str) -> bool:
     return was_admitted_to_existing_cluster and not has_started
 
 
-def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:
+def begin(
+    disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None, incarnation: bytes | None = None
+) -> tuple[bytes, str | None]:
     """Reset a data directory so that its node can join a cluster again: write a new identity and move the old files
     aside.
 
     The files move to a ``lost-N`` subdirectory. Calling this again after an interruption completes the work. With a
     ``cluster_id``, a broker can start on the directory and waits to be added to that cluster. Raises OSError if the
-    disk fails.
+    disk fails. The new ``incarnation`` defaults to a random one.
 
     Returns:
         The directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
@@ -76,7 +79,7 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
             _copy_file(disk, bootstrap.FILE_NAME, f"{lost_directory}/{bootstrap.FILE_NAME}")
             disk.sync_directory(lost_directory)
     # Replace the identity before moving anything. The old identity without its log would forget its Raft votes.
-    incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
+    incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id, incarnation)
     for name in to_move:
         destination = f"{lost_directory}/{name}"
         # Never overwrite a file that is already there.

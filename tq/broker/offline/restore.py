@@ -25,6 +25,7 @@ from tq.broker.offline.backup_file import BackupHeader, Stream, read_header, rea
 from tq.broker.offline.read_tasks import retry_if_full
 from tq.broker.offline.recover_state import NO_LOSS, AcceptedLoss
 from tq.broker.offline.stopped_node import LogPosition, open_stopped_node
+from tq.broker.replica.snapshot_install import add_missing_checksums
 from tq.errors import ConfigError
 from tq.raft.log import checksummed_file
 from tq.raft.log.recovery import create_restored_journal
@@ -126,6 +127,7 @@ def restore(
         for data in read_state(stream, header):
             intake.write(data)
         intake.finish(header.index)
+        add_missing_checksums(intake)
         store.adopt(intake)()
         return header, []
 

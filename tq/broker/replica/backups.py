@@ -18,7 +18,7 @@ from tq.broker.core.context import NodeContext
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.store_streams import StoreStream, StoreStreams
-from tq.errors import Backpressure, BrokerUnavailable, DiskFull, NotFound, TqError
+from tq.errors import Backpressure, BrokerUnavailable, DataDamaged, DiskFull, NotFound, TqError, to_wire
 from tq.protocol import messages as m
 
 PROGRESS_REPLY_MS: Final = limits.SECOND_MS
@@ -46,7 +46,10 @@ class BackupManager:
 
     def __init__(self, context: NodeContext, applied_index: Callable[[], int]) -> None:
         """``applied_index`` returns this node's current applied index."""
+        # Returns the client address of another node that can serve a backup. ``Broker`` sets it.
+        self.find_intact_address: Callable[[], str | None] = lambda: None
         self._store, self._clock = context.store, context.clock
+        self._node_id = context.id
         self._random = context.random
         self._nodes = context.router.address_book.nodes
         self._applied_index = applied_index
@@ -89,7 +92,7 @@ class BackupManager:
         self._answer(backup)
 
     def tick(self) -> None:
-        """Advance every backup. DataDamaged and StorageFailed propagate and stop the node."""
+        """Advance every backup."""
         self._streams.tick()
         for backup in list(self._backups.values()):
             if backup.pending_request is None and self._clock.monotonic_ms() >= backup.expires_ms:
@@ -136,7 +139,9 @@ class BackupManager:
     def _advance(self, backup: Backup) -> None:
         """Open the backup's stream once the store's last commit includes the required index, and notice its failure."""
         if backup.stream is not None:
-            if backup.stream.failure is not None:
+            if isinstance(backup.stream.failure, DataDamaged):
+                backup.failure = DataDamaged(f"cannot back up {self._node_id}: {backup.stream.failure.message}")
+            elif backup.stream.failure is not None:
                 self._fail(backup, type(backup.stream.failure), backup.stream.failure.message)
         elif self._store.committed_index >= backup.min_index:
             try:
@@ -167,7 +172,7 @@ class BackupManager:
         if request is None or reader is None:
             return
         if backup.failure is not None:
-            reader.send_error(request.rid, backup.failure)
+            self._send_failure(reader, request.rid, backup.failure)
             self._discard(backup)
         elif stream is not None and stream.digest is not None:
             if (data := stream.read(backup, request.offset, limits.SNAPSHOT_PART_BYTES)) is None:
@@ -186,6 +191,16 @@ class BackupManager:
                 return
             reader.send(self._build_not_ready(backup, request))
         backup.pending_request = None
+
+    def _send_failure(self, reader: Requester, rid: int, failure: TqError) -> None:
+        """Report a failed backup. If the store is corrupt, redirect the reader to an intact node if there is one."""
+        if not isinstance(failure, DataDamaged):
+            reader.send_error(rid, failure)
+        elif (address := self.find_intact_address()) is None:
+            reader.send(m.ErrorReply(rid, to_wire(failure)))  # ``send_error`` would stop the node.
+        else:
+            reader.send_error(rid, BrokerUnavailable(failure.message))
+            reader.send(m.GoAway("this node cannot create a backup, because its store is corrupt", address))
 
     def _answer_replaced_request(self, backup: Backup) -> None:
         """Respond to a waiting request that a newer one replaces, because every request must get a response."""

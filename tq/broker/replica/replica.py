@@ -19,6 +19,7 @@ from tq.broker.replica.events import EventStream
 from tq.broker.replica.log_time import LogTime
 from tq.broker.replica.result_waiters import WaitRegistry
 from tq.broker.replica.snapshots import SnapshotManager
+from tq.broker.replica.store_scan import StoreScan
 from tq.config import Config
 from tq.errors import BrokerUnavailable
 from tq.statemachine.apply import Settings, StateMachine
@@ -70,6 +71,7 @@ class Replica:
         self.waits = WaitRegistry(context.deadlines)
         self.snapshots = SnapshotManager(context, on_replaced, is_disputed)
         self.backups = BackupManager(context, lambda: applier.applied_index)
+        self.scan = StoreScan(context)
 
     @property
     def txn(self) -> ReadTxn:
@@ -85,7 +87,7 @@ class Replica:
         return self.applier.machine
 
     def run_once(self) -> None:
-        """Checkpoint the store if that is due, and advance snapshots and backups."""
+        """Checkpoint the store if that is due, and advance snapshots, backups and the scan."""
         now_ms = self._context.clock.monotonic_ms()
         self._indexes_at_ticks.append(self.applier.applied_index)
         self.applier.poll_checkpoint()
@@ -94,6 +96,7 @@ class Replica:
         self._compact_log()
         self.snapshots.tick()
         self.backups.tick()
+        self.scan.tick()
 
     def _checkpoint_interval_ms(self) -> float:
         """Return the interval between checkpoints: the configured one, adjusted for the load, the disk and copies."""

@@ -90,10 +90,7 @@ class SnapshotCreator:
         return self._streams.is_busy
 
     def tick(self) -> None:
-        """Advance the current snapshot, or start one if a follower needs it.
-
-        DataDamaged and StorageFailed propagate and stop the node.
-        """
+        """Advance the current snapshot, or start one if a follower needs it."""
         self._streams.tick()
         stream, offered = self._stream, self._offered_snapshot
         if stream is None:

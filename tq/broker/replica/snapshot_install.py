@@ -8,7 +8,7 @@ be skipped.
 
 The received file itself becomes the store's file. A background thread first verifies the digest again, because the
 check on arrival covered the received bytes and not the file on disk. Until the store switches, the node serves reads
-from its old state and applies no entries.
+from its old state and applies no entries. A snapshot without row checksums is rewritten with them instead.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from tq.errors import StorageFailed
 from tq.model.status import ByteProgress
 from tq.observability.progress import estimate_progress
 from tq.raft.snapshots import DIRECTORY, SnapshotId, complete_path, find_pending_id, read_verified
+from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.store import keys
 from tq.store.store import CopyAborted, Store, StoreIntake
 from tq.system import Disk
 
@@ -50,18 +52,28 @@ class SnapshotLoader:
         try:
             is_linked = self.intake.link(path)
             for data in read_verified(self._disk, self.id):
-                if self.is_cancelled:
-                    raise CopyAborted
+                self._advance(len(data))
                 if not is_linked:
                     self.intake.write(data)
-                self.verified_bytes += len(data)
             self.intake.finish(self.id.index)
+            add_missing_checksums(self.intake, self._advance)
         except OSError as error:
             raise StorageFailed(f"cannot install snapshot {path}: {error.strerror or error}") from error
 
     def discard(self) -> None:
         """Delete the staging area, because a newer snapshot has made it obsolete."""
         _drop(self.intake)
+
+    def _advance(self, size: int) -> None:
+        if self.is_cancelled:
+            raise CopyAborted
+        self.verified_bytes += size
+
+
+def add_missing_checksums(intake: StoreIntake, on_progress: Callable[[int], None] = lambda _size: None) -> None:
+    """Add row checksums to a finished snapshot or backup if its log format already rules out a downgrade."""
+    if keys.unpack_u64(intake.read_meta(keys.FORMAT)) >= CHECKSUMS_FORMAT:
+        intake.add_checksums(on_progress)
 
 
 def stage_pending_snapshot(disk: Disk, store: Store) -> StoreIntake | None:
@@ -132,7 +144,10 @@ class SnapshotInstaller:
         loader = self._loader
         if loader is None:
             return None
-        return estimate_progress(loader.verified_bytes, loader.id.size, self._clock.monotonic_ms() - self._started_ms)
+        passes = 1 if loader.verified_bytes <= loader.id.size else 2  # The second pass adds checksums.
+        return estimate_progress(
+            loader.verified_bytes, passes * loader.id.size, self._clock.monotonic_ms() - self._started_ms
+        )
 
     def tick(self) -> None:
         """Advance the receipt and the installation of a snapshot.

@@ -20,7 +20,7 @@ from typing import Final
 from tq import limits
 from tq.broker.core.background import BackgroundRunner
 from tq.broker.core.context import NodeContext
-from tq.errors import BrokerUnavailable, DiskFull
+from tq.errors import BrokerUnavailable, DataDamaged, DiskFull
 from tq.model.status import ByteProgress
 from tq.observability.progress import estimate_progress
 from tq.raft.snapshots import new_digest
@@ -113,7 +113,7 @@ class _Cursor:
         try:
             if not self.poll():
                 return False
-        except (CopyAborted, CopyFailed, OSError):
+        except (CopyAborted, CopyFailed, DataDamaged, OSError):
             self._position = 0  # The copy has already stopped, and its data is no longer needed.
         if self._position:
             self._position = 0
@@ -144,7 +144,7 @@ class StoreStream:
         self.index = cursors[0].copy.applied_index
         self.size = 0
         self.digest: bytes | None = None
-        self.failure: BrokerUnavailable | DiskFull | None = None
+        self.failure: BrokerUnavailable | DataDamaged | DiskFull | None = None
         self.file_bytes_at_start = statistics.file_bytes
         self._clock = context.clock
         self._cursors = cursors
@@ -204,7 +204,7 @@ class StoreStream:
         return cursor
 
     def advance(self) -> None:
-        """Collect the results of the background jobs, and start the next ones. Raises DataDamaged or StorageFailed."""
+        """Collect the results of the background jobs, and start the next ones."""
         try:
             for cursor in self._cursors:
                 if cursor.poll():
@@ -213,6 +213,9 @@ class StoreStream:
                     cursor.read_ahead()
         except CopyAborted:
             self._fail("the store was replaced or had to enlarge its memory map")
+        except DataDamaged as error:
+            self.failure = error
+            self.close()
         except CopyFailed as error:
             self._fail(str(error))
         except OSError as error:
@@ -277,7 +280,7 @@ class StoreStreams:
         return stream
 
     def tick(self) -> None:
-        """Advance every stream. DataDamaged and StorageFailed propagate and stop the node."""
+        """Advance every stream."""
         for stream, cursors in list(self._cursors.items()):
             if not stream.is_closed:
                 stream.advance()

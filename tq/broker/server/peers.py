@@ -6,7 +6,7 @@ messages.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from socket import socket
 from ssl import SSLContext
@@ -15,17 +15,18 @@ import structlog
 import trio
 
 from tq.broker.broker import Broker
+from tq.broker.cluster.corruption_reports import REPORT_INTERVAL_MS, CorruptionReport
 from tq.broker.cluster.join import JOIN_INTERVAL_MS, JoinClient
 from tq.broker.cluster_member import Member
 from tq.broker.server import tls
 from tq.config import Config, PeerEntry, parse_address
 from tq.errors import DataDamaged, ProtocolError
 from tq.model.status import PeerStates
-from tq.raft.log.damage_messages import describe_rejected_single_voter
+from tq.raft.log.damage_messages import describe_quarantine, describe_rejected_single_voter
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.membership.rollback_detection import RollbackDetector
 from tq.raft.node import Node
-from tq.raft.transport.frames import OUTDATED, REMOVED
+from tq.raft.transport.frames import CHANNEL_STATUS, OUTDATED, REMOVED
 from tq.raft.transport.handshake import split_secrets
 from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.raft.transport.stream import Address
@@ -169,9 +170,21 @@ class PeerNetwork:
             while self.table.has_untried_peer:
                 await trio.sleep(STARTUP_CONTACT_S / 20)
 
-    def attach(self, node: Node, broker: Broker) -> None:
-        """Start delivering peer messages to this Raft node and broker."""
+    async def report_until_excluded(self, report: CorruptionReport) -> None:
+        """Report this node's corruption until a peer states that the cluster has continued without its directory.
+
+        The peers' own connections are rejected, so they count this node as down in their quorum checks and alerts.
+        """
+        self.table.reject_inbound(describe_quarantine(report.node_id))
+        while not (self.table.get_bye_reasons(OUTDATED) or self.table.get_bye_reasons(REMOVED)):
+            for peer in self.table.reachable:
+                self.table.send(peer, CHANNEL_STATUS, report.encode())
+            await trio.sleep(REPORT_INTERVAL_MS / 1000)
+
+    def attach(self, node: Node, broker: Broker, on_replaced: Callable[[bytes], None]) -> None:
+        """Start delivering peer messages to this Raft node and broker. ``Member`` describes ``on_replaced``."""
         self._member = Member(self._identity, node, broker, self.table, partial(self._connect_member, node))
+        self._member.on_replaced = on_replaced
 
     def detach(self) -> None:
         """Stop delivering peer messages to the Raft node and the broker, because they have stopped."""

@@ -172,6 +172,7 @@ class StatusReporter:
             "replicas": {
                 "compared": self._remote_nodes.comparison.compared_count,
                 "disagreeing": len(self._remote_nodes.comparison.disagreements),
+                "corrupt": len(self._remote_nodes.corruption.reasons),
             },
             "relay": self._remote_nodes.relay.statistics(),
             "peers": self.peer_statistics(),
@@ -204,6 +205,7 @@ class StatusReporter:
             "log_format": replica.machine.format,
             "store_format": context.store.format,
             "disagreements": self._remote_nodes.comparison.disagreements,
+            "corrupt_nodes": self._remote_nodes.corruption.reasons,
             "serving": context.router.is_serving,
             "disk_free_bytes": disk_watch.free_bytes,
             "disk_free_min_bytes": context.config.limits.disk_free_min_bytes,

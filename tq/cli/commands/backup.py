@@ -15,12 +15,14 @@ from tq.cli.console import close_output, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.output.progress import ProgressPrinter
+from tq.cli.wait_ready import normalize_status
 from tq.errors import BrokerUnavailable, DataDamaged, NotFound, NotLeader, ResourceFailed, Unsupported
 from tq.util.atomic_write import open_replacement
 
 if TYPE_CHECKING:
     from tq.broker.offline.backup_file import BackupHeader
     from tq.client.sync_client import Client
+    from tq.model.status import ClusterInfo
 
 STANDARD_STREAM: Final = Path("-")
 ATTEMPTS_MAX: Final = 3
@@ -202,14 +204,55 @@ def _write_stdout(client: Client, now: Callable[[], float]) -> BackupHeader:
 def _download(client: Client, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     """Download a backup of the cluster's state into ``target``, and return the backup's header.
 
-    The broker reports no size while it is still preparing the backup, so this function polls until there is a size.
     Raises ``BrokerUnavailable`` or ``NotFound`` if the connection to that broker is lost. The output is then
     incomplete.
     """
     from tq.broker.offline.backup_file import BackupHeader, verify_chunks
     from tq.version import VERSION
 
-    cluster, started_at = client.cluster_status()["cluster"], now()
+    started_at = now()
+    cluster, part = _prepare_on_intact_node(client, now)
+    created_ms = int(started_at * 1000)
+    header = BackupHeader(
+        part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
+    )
+    target.write(header.encode())
+    chunks = verify_chunks(_iter_chunks(client, part), header)
+    for data in _report_progress(chunks, header, ProgressPrinter("downloading", now)):
+        target.write(data)
+    target.flush()
+    return header
+
+
+def _prepare_on_intact_node(client: Client, now: Callable[[], float]) -> tuple[ClusterInfo, Any]:
+    """Return the cluster's identity and the first chunk of a new backup, and warn about each corrupt node.
+
+    A node that finds corruption redirects the client to another node, on which the backup must start again.
+    """
+    from tq.observability.node_diagnostics import find_corrupt_nodes
+
+    status, failed_nodes = normalize_status(client.cluster_status()), set[str]()
+    try:
+        while True:
+            try:
+                return status["cluster"], _prepare(client, now)
+            except NotFound as error:
+                node = status["cluster"]["answered_by"]
+                status = normalize_status(client.cluster_status())
+                if node not in find_corrupt_nodes(status):
+                    raise
+                if node in failed_nodes:
+                    raise DataDamaged(
+                        f"cannot back up {node}, because its store is corrupt. Connect to another node with --brokers"
+                    ) from error
+                failed_nodes.add(node)
+    finally:
+        for node, reason in find_corrupt_nodes(status).items():
+            print_message(f"warning: {node} needs a repair: {reason}")
+
+
+def _prepare(client: Client, now: Callable[[], float]) -> Any:
+    """Start a backup, and poll until the broker has prepared it and reports its size. Return the first chunk."""
     try:
         part = client.read_backup()
     except Unsupported as error:
@@ -222,16 +265,7 @@ def _download(client: Client, now: Callable[[], float], target: IO[bytes]) -> Ba
         if part.prepared:
             preparation.update(part.prepared[0], part.prepared[-1])
         part = _read_part(client, part.backup, 0)
-    created_ms = int(started_at * 1000)
-    header = BackupHeader(
-        part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
-    )
-    target.write(header.encode())
-    chunks = verify_chunks(_iter_chunks(client, part), header)
-    for data in _report_progress(chunks, header, ProgressPrinter("downloading", now)):
-        target.write(data)
-    target.flush()
-    return header
+    return part
 
 
 def _sync_with_leader(client: Client) -> None:

@@ -33,12 +33,13 @@ from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import legacy_text
-from tq.model.enums import MembershipStatus, join_names
+from tq.model.enums import MembershipStatus, RejectionKind, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
     describe_copy_progress,
     describe_tolerance,
     describe_vote_condition,
+    find_corrupt_nodes,
     find_rejection,
     format_reason,
     get_removed_responder,
@@ -66,7 +67,7 @@ def add(
         list[str],
         typer.Argument(
             metavar="NODE",
-            help="ID of a new node whose broker is running.",
+            help="ID of a new or corrupt node whose broker is running.",
             autocompletion=completion.make_completer(completion.list_new_nodes),
         ),
     ],
@@ -74,9 +75,9 @@ def add(
     yes: Yes = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
-    """Add nodes to a running cluster.
+    """Add nodes to a running cluster, or repair corrupt ones.
 
-    First start their brokers, each with an empty data directory and a cluster.peers that lists nodes of the cluster.
+    First start the new brokers, each with an empty data directory and a cluster.peers that lists nodes of the cluster.
     tq config init --add writes their configuration.
 
     A new node first copies all data as a non-voting follower. New nodes become voters in pairs, ten seconds after both
@@ -84,6 +85,9 @@ def add(
 
     If a member has lost its disk and is running with an empty data directory, this command offers to let it rejoin
     with that directory. The cluster then permanently rejects the member's old data directory.
+
+    If a member has reported corrupt data, this command offers to repair it. The member moves its files aside and copies
+    all data again. This needs a quorum of the other voters, of which at least one must be intact.
 
     The command reports its progress, and you can repeat it safely. After Ctrl-C, the cluster completes the change.
 
@@ -94,7 +98,8 @@ def add(
         status = change.wait_for_new_nodes()
         _check_rejected(status, change.nodes)
         plan = change.fetch_plan(add=change.nodes)
-        replaced = plan["replaced"]  # Members that have returned with an empty data directory.
+        replaced = plan["replaced"]  # Members that have returned with an empty data directory, or are corrupt.
+        corrupt = [node for node in replaced if node in find_corrupt_nodes(status)]
         leaving = _list_leaving(status)  # Members that are being removed. Adding one withdraws its removal.
         new = [node for node in change.nodes if node not in plan["members"] or node in leaving]
         unchanged = [node for node in change.nodes if node not in (*new, *replaced)]
@@ -102,13 +107,19 @@ def add(
         if change.print_plan(plan, dry_run):
             return
         for node in replaced:
-            empty = f"{node} is a member, but is running with an empty data directory"
-            confirm(context, yes, f"{empty}. Permanently discard its old data directory?")
+            if node in corrupt:
+                confirm(context, yes, f"{node} has corrupt data. Move its files aside, and copy all data again?")
+            else:
+                empty = f"{node} is a member, but is running with an empty data directory"
+                confirm(context, yes, f"{empty}. Permanently discard its old data directory?")
         if new:
             confirm(context, yes, f"Add {join_names(new)}?")
         # Unchanged members get no request. If one had lost its data since the confirmation, the request would discard
         # its old data directory without asking.
-        change.request(client.add_node, [node for node in change.nodes if node not in unchanged])
+        change.request(client.add_node, [node for node in change.nodes if node not in (*unchanged, *corrupt)])
+        # Each repair needs a quorum of the other voters, so the nodes that have stopped voting come first.
+        for node in sorted(corrupt, key=lambda node: node not in _list_unreachable(status)):
+            change.repair(node)
         voters = set(change.nodes) & set(plan["voters"])
         # The command waits until these nodes are running. A node whose removal is only withdrawn may stay down.
         must_run = [node for node in change.nodes if node in replaced or node not in leaving]
@@ -200,7 +211,8 @@ class MembershipCommand:
             has_timed_out = self._env.now() >= started_at + (
                 NEW_NODE_TIMEOUT_S if all_were_tried else REACHABILITY_TIMEOUT_S
             )
-            if has_timed_out or {node["id"] for node in nodes if not is_down(node)} == set(self.nodes):
+            running = {node["id"] for node in nodes if not is_down(node)}.union(find_corrupt_nodes(status))
+            if has_timed_out or running >= set(self.nodes):
                 return status
             self._env.sleep(POLL_INTERVAL_S)
 
@@ -239,6 +251,20 @@ class MembershipCommand:
                         "nodes"
                     )
                 raise
+
+    def repair(self, node: str) -> None:
+        """Request the repair of a corrupt member, and wait until it has copied all data."""
+
+        def is_repaired(plan: Plan, status: ClusterStatus) -> bool:
+            # A node that restarts before it has moved its files returns with a directory that is not admitted yet.
+            connections = [(member["peers"] or {}).get(node, {}) for member in status["nodes"]]
+            if any(connection.get("refused_kind") == RejectionKind.EMPTY for connection in connections):
+                self._client.add_node(node)
+            return not plan["steps"] and _is_usable(plan, status, node) and node not in find_corrupt_nodes(status)
+
+        self.request(self._client.add_node, [node])
+        self.wait_until(is_repaired)
+        print_message(f"{node} is repaired. Its old files are in a lost-N subdirectory of its data directory")
 
     def wait_until(self, is_done: Callable[[Plan, ClusterStatus], bool]) -> tuple[Plan, ClusterStatus]:
         """Poll the cluster until ``is_done`` returns True for the membership change, and return the final plan and
@@ -336,6 +362,9 @@ def _describe_progress(plan: Plan, status: ClusterStatus) -> str:
     # ``node["copy"]`` has the progress of a node that is still copying the cluster's data.
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
     obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
+    obstacles += [
+        f"{id} needs a repair with `{quote_command('tq cluster add {}', id)}`" for id in find_corrupt_nodes(status)
+    ]
     if obstacles:
         return "; ".join(obstacles)
     for node in nodes:

@@ -40,6 +40,7 @@ DESCRIPTIONS = {
     "keys.without": "clients that connected without an API key",
     "keys.ending": "API keys in use that expire within 14 days",
     "replicas.compared": "outcomes of log entries compared with other nodes",
+    "replicas.corrupt": "members that report corrupt data, including this node",
     "replicas.disagreeing": "members whose state differs from this node's",
     "relay.outgoing": "clients forwarded to the leader",
     "relay.incoming": "clients forwarded from other nodes",

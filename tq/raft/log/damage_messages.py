@@ -30,6 +30,13 @@ def describe_corruption(path: str, offset: int, problem: str) -> str:
     )
 
 
+def describe_quarantine(node_id: str) -> str:
+    return (
+        f"{node_id} has corrupt data, so it neither serves nor votes. Check its disk, and repair it with `tq cluster "
+        f"add {node_id}`"
+    )
+
+
 def describe_wrong_owner(node_id: str, owner: str) -> str:
     return f'node.id is "{node_id}", but the data directory belongs to node "{owner}". Correct node.id or node.data_dir'
 

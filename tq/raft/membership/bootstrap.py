@@ -293,6 +293,10 @@ class Identity:
         return self._record.cluster_id
 
     @property
+    def incarnation(self) -> bytes:
+        return self._record.incarnation
+
+    @property
     def is_formed(self) -> bool:
         """Whether this node belongs to a formed cluster and may run Raft."""
         return self._record.is_formed
@@ -799,16 +803,18 @@ def read_identity(disk: Disk) -> IdentityRecord | None:
         return None
 
 
-def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> bytes:
+def begin_joining(
+    disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None, incarnation: bytes | None = None
+) -> bytes:
     """Give the data directory a new random id (its incarnation), so that it can join a cluster as a new member.
 
-    Return that id. Repeating the call returns the same one.
+    Return that id. Repeating the call returns the same one. A given ``incarnation`` must never have been used.
 
     With a ``cluster_id``, the node waits to be added to that cluster. Without one, no broker can start on the directory
     until ``finish_joining`` is called. Raises OSError.
     """
     record = read_identity(disk)
-    new_record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
+    new_record = IdentityRecord(node_id, incarnation or random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
     # Keep a record that differs only in the random id, because an earlier identical call wrote it.
     if record is None or attrs.evolve(record, incarnation=new_record.incarnation) != new_record:
         record = new_record

@@ -106,6 +106,7 @@ class PeerTable:
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.rejections = RejectedPeers(clock)  # The nodes that this node currently rejects.
         self._get_ident = get_ident
+        self._inbound_rejection: Rejection | None = None
         self._secret = secret
         self._validate_peer = validate_peer
         self._on_message = on_message
@@ -161,6 +162,11 @@ class PeerTable:
         """Close every inbound connection, so that its node reconnects and is validated again."""
         for connection in list(self._inbound.values()):
             connection.close()
+
+    def reject_inbound(self, reason: str) -> None:
+        """Close all inbound connections and reject later ones, so that the peers treat this node as unreachable."""
+        self._inbound_rejection = Rejection(reason)
+        self.close_inbound()
 
     def broadcast_tokens(self) -> None:
         """Send this node's current rollback tokens to all reachable peers.
@@ -351,7 +357,11 @@ class PeerTable:
     # ---- internals --------------------------------------------------------------------------------
 
     def _new_protocol(self, side: Side, ident: Ident) -> PeerConnection:
-        return PeerConnection(side, ident, self._secret, self._validate_and_record, self._clock, self._random)
+        validate = self._validate_inbound if side is Side.ACCEPTOR else self._validate_and_record
+        return PeerConnection(side, ident, self._secret, validate, self._clock, self._random)
+
+    def _validate_inbound(self, ident: Ident) -> Rejection | None:
+        return self._inbound_rejection or self._validate_and_record(ident)
 
     def _validate_and_record(self, ident: Ident) -> Rejection | None:
         """Return why the node with the identity ``ident`` may not connect, or None if it may.
