@@ -92,7 +92,7 @@ def create_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.sslsocket_class = TlsSocket
+    context.sslsocket_class = type("TlsSocket", (TlsSocket, ssl.SSLSocket), {})
     return context
 
 
