@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
+import traceback
 from typing import Any, Literal
 
 
@@ -17,9 +19,21 @@ def current_loop_library() -> Literal["trio", "asyncio"] | None:
             pass
     asyncio: Any = sys.modules.get("asyncio")
     try:
-        return None if asyncio is None or asyncio.get_running_loop() is None else "asyncio"
+        return None if asyncio is None or _is_parked(asyncio, asyncio.get_running_loop()) else "asyncio"
     except RuntimeError:
         return None
+
+
+def _is_parked(asyncio: Any, loop: Any) -> bool:
+    """Return whether the thread's loop is suspended in another greenlet, so that the caller is synchronous code.
+
+    Playwright's synchronous API leaves its loop in that state between calls. Code that a loop does run has a current
+    task, or asyncio's frames on its stack. A loop that is written in C has no frames, so it always counts as running.
+    """
+    if "greenlet" not in sys.modules or asyncio.current_task() is not None:
+        return False
+    packages = (frame.f_globals.get("__package__") for frame, _line in traceback.walk_stack(inspect.currentframe()))
+    return isinstance(loop, asyncio.BaseEventLoop) and "asyncio" not in packages
 
 
 def current_loop_task() -> Any:
