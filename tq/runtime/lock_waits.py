@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import enum
 import itertools
+import logging
 import queue
 import sys
 import threading
@@ -44,6 +45,19 @@ def waits_for_thread(frame: FrameType) -> bool:
             if caller.f_code is wait.__code__:
                 return argument_of(caller, wait, "timeout") is None
     return False
+
+
+def holds_log_handler(holder: FrameType, waiter: FrameType) -> bool:
+    """Return whether one thread is emitting a record with the log handler whose lock another thread is waiting for."""
+    handle = logging.Handler.handle
+    waits = itertools.takewhile(lambda frame: module_of(frame) == "logging", frames_from(waiter))
+    wanted = next((argument_of(frame, handle, "self") for frame in waits if frame.f_code is handle.__code__), None)
+    return wanted is not None and any(
+        caller.f_code is handle.__code__
+        and callee.f_code.co_name == "emit"
+        and argument_of(caller, handle, "self") is wanted
+        for callee, caller in itertools.pairwise(frames_from(holder))
+    )
 
 
 def instruction_of(frame: FrameType) -> int:

@@ -1,10 +1,11 @@
 """Finds the threads that may be waiting for a lock or pool that an interrupt has broken.
 
 The detector does nothing until a thread of this process has been interrupted. From then on, a thread is *blocked* if it
-waits for a lock, semaphore or queue and has not run since the last poll. Two kinds of wait are ordinary, and count only
+waits for a lock, semaphore or queue and has not run since the last poll. These waits are ordinary, and count only
 after ``HELD_MS_MAX``:
 
 - Another thread is running the function that is waiting, so it probably holds the lock.
+- Another thread is using the log handler whose lock is awaited, for example to send mail.
 - A handler waits for a queue or semaphore after a new thread has appeared, which is probably its own producer or pool.
 
 Python's locks have no owner, so a blocked thread may still be healthy. ``restart_policy.py`` decides what follows.
@@ -23,7 +24,14 @@ import trio
 
 from tq import portability
 from tq.runtime.frames import thread_frames
-from tq.runtime.lock_waits import LockWait, find_lock_wait, instruction_of, is_application_frame, waits_for_thread
+from tq.runtime.lock_waits import (
+    LockWait,
+    find_lock_wait,
+    holds_log_handler,
+    instruction_of,
+    is_application_frame,
+    waits_for_thread,
+)
 from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.threads import HandlerThread
@@ -59,12 +67,14 @@ class BlockedThread:
     Attributes:
         attempts: The attempt that the thread runs, or else the attempts that may be waiting for the thread.
         is_deadlocked: Whether no thread is left that could end the wait.
+        can_time_out: Whether the wait can end with an error, which entering a ``with`` block cannot.
     """
 
     id: int
     attempts: list[RunningAttempt]
     blocked_ms: int
     is_deadlocked: bool
+    can_time_out: bool
 
 
 class BlockedThreadDetector:
@@ -111,6 +121,7 @@ class BlockedThreadDetector:
                 [attempts[id]] if id in attempts else self._find_dependents(id, running),
                 wait_ms,
                 not has_active_thread and not (self._has_async_code and self._positions[id].wait is LockWait.RESOURCE),
+                self._positions[id].wait is LockWait.RESOURCE,
             )
             for id, wait_ms in waits_ms.items()
         ]
@@ -171,7 +182,10 @@ class BlockedThreadDetector:
                     and positions[id].wait is LockWait.RESOURCE
                     and attempts[id].started_ms < seen_ms <= since_ms
                 )
-                if now_ms - since_ms < HELD_MS_MAX and (is_own_helper or (is_older and _may_hold(holder_stack, stack))):
+                is_held = (is_older and _may_hold(holder_stack, stack)) or holds_log_handler(
+                    positions[holder].frame, positions[id].frame
+                )
+                if now_ms - since_ms < HELD_MS_MAX and (is_own_helper or is_held):
                     del unexplained[id]
                     positions[id].blocked_since_ms = None
                     holders.append(id)  # It will continue, and may hold another lock.

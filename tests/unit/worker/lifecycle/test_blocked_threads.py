@@ -76,6 +76,19 @@ def enter(lock: Any) -> None:
         pass
 
 
+@pytest.mark.parametrize("is_same_handler", [True, False])
+def test_wait_for_a_slow_log_handler_is_ordinary(rig: Rig, is_same_handler: bool) -> None:
+    class SlowMail(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            rig.finish.wait(60)
+
+    busy, orphaned, record = SlowMail(), SlowMail(), logging.makeLogRecord({})
+    with orphaned.lock:
+        rig.start(lambda: busy.handle(record))
+        rig.start(lambda: (busy if is_same_handler else orphaned).handle(record))
+        assert rig.poll_after(SUSPICION_MS) is not is_same_handler
+
+
 def broken_objects() -> dict[str, tuple[Callable[[], object], Callable[[], object]]]:
     """Return pairs of a call that blocks on a broken object, and a call that repairs it."""
     lock, semaphore, pool, simple, shared = (
@@ -105,6 +118,9 @@ def test_orphaned_wait_restarts_the_worker_only_after_an_interrupt(kind: str, ri
     assert not rig.poll_after(SUSPICION_MS - 1)
     assert rig.poll_after(1)
     assert [thread.attempts for thread in rig.detector.blocked] == [[attempt]]
+    assert rig.detector.blocked[0].can_time_out is (
+        kind in ("acquire", "semaphore", "empty pool", "empty simple queue")
+    )
     repair()
 
 
