@@ -362,10 +362,15 @@ def strip_port(address: str) -> str:
     return address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
 
 
+SUMMARY_CHARS_MAX: Final = 120
+
+
 def summarize_task(task: TaskInfo) -> str:
     """Return a few words for a task list: the task's error, worker, run time or the reason for its state."""
     if task.error:
-        return AttemptError.decode(task.error).summary[:120]
+        error = AttemptError.decode(task.error)
+        summary = f"{error.type.rpartition('.')[2]}: {error.message}"  # The module would displace the message.
+        return summary if len(summary) <= SUMMARY_CHARS_MAX else summary[: SUMMARY_CHARS_MAX - 1] + "…"
     if task.durable_status == "sleeping" and task.due_at:
         return f"sleeping until {format_moment(task.due_at)}"
     if task.durable_status == "approval":
