@@ -64,13 +64,16 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
     """Build the response row for a group of tasks that failed with the same error.
 
     The group counts its failures in time buckets of equal length, in the field ``steps``. The row replaces that field
-    with ``lately``, a list of the last ``TREND_BUCKETS`` counts, oldest first. ``compensated``, the number of dead
-    tasks whose steps were compensated, is included only if the client requested it.
+    with ``lately``, a list of the last ``TREND_BUCKETS`` counts, oldest first. Newer fields are included only if the
+    client requested them.
     """
-    row = attrs.asdict(group)
+    row = attrs.asdict(group, recurse=False)
+    del row["members"]
     counts = row.pop("steps")
     if not request.compensated:
         del row["compensated"]
+    if not request.differing:
+        del row["differing"], row["other_message"]
     return row | {
         "lately": [counts.get(bucket, 0) for bucket in range(current_bucket - TREND_BUCKETS + 1, current_bucket + 1)]
     }

@@ -69,7 +69,9 @@ def failures(
 def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
     """Print a table row for each group of tasks that failed with the same error, or a note if there are none."""
     if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.
-        groups = [{**group, "error": group["error"].rpartition(".")[2]} for group in groups]
+        groups = [
+            {**group, "error": group["error"].rpartition(".")[2], "message": _mark_message(group)} for group in groups
+        ]
     # In a pipe, the table is printed even if it has no rows.
     if groups or not env.is_terminal():
         render.print_rows(
@@ -85,3 +87,14 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
         )
     if not groups:
         print_message("there are no dead or retrying tasks")
+    elif lines_max is None and any(group["differing"] for group in groups):
+        print_message(
+            "some groups have several messages, and show only the latest. List a group's tasks with `tq list --error CLASS`"
+        )
+
+
+def _mark_message(group: dict[str, Any]) -> str:
+    """Return a group's latest message, preceded by its share of the tasks if others have another message."""
+    total = group["dead"] + group["retrying"]
+    share = f"({total - group['differing']:,} of {total:,}) " if group["differing"] else ""
+    return f"{share}{group['message']}"

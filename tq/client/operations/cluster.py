@@ -105,9 +105,12 @@ class ClusterOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         try:
-            reply = yield from self.request(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
-        except Unsupported:  # Brokers before 0.4.0 do not count compensated tasks.
-            reply = yield from self.request(m.Failures, m.FailuresReply, timeout)
+            reply = yield from self.request(lambda rid: m.Failures(rid, True, True), m.FailuresReply, timeout)
+        except Unsupported:  # Brokers before 0.7.0 do not compare messages.
+            try:
+                reply = yield from self.request(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
+            except Unsupported:  # Brokers before 0.4.0 do not count compensated tasks.
+                reply = yield from self.request(m.Failures, m.FailuresReply, timeout)
         return [decode.failure_group(row) for row in reply.failures]
 
     def history(

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from hashlib import blake2b
 from typing import Any, Final
 
 import attrs
@@ -42,6 +43,7 @@ TASK_COST_BYTES: Final = 64 * limits.KIB
 PAGE_TASKS: Final = 500
 GROUPS_MAX: Final = 1_000
 MESSAGE_CHARS_MAX: Final = 200
+COMPARED_MESSAGES_MAX: Final = 50
 STEP_MS: Final = 300_000
 
 _FRAME: Final = re.compile(r'File "([^"\n]+)", line \d+, in ([^\n]+)')
@@ -67,7 +69,8 @@ class FailureGroup:
     """Failures with the same queue, type, error class and location.
 
     ``first_ms`` and ``last_ms`` are the end times of attempts, and ``example`` is the latest task. ``steps`` counts the
-    failures in each interval of STEP_MS.
+    failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
+    and ``other_message`` is one of their messages.
     """
 
     queue: str
@@ -82,6 +85,9 @@ class FailureGroup:
     message: str = ""
     example: bytes = b""
     steps: dict[int, int] = attrs.field(factory=dict)
+    differing: int = 0
+    other_message: str = ""
+    members: list[Failure] = attrs.field(factory=list)
 
     def add(self, failure: Failure) -> None:
         """Add a failure to the group's counts. The most recent failure becomes the group's example.
@@ -94,11 +100,23 @@ class FailureGroup:
             self.compensated += failure.is_compensated
         else:
             self.retrying += 1
+        self.members.append(failure)
         bucket = failure.at_ms // STEP_MS
         self.steps[bucket] = self.steps.get(bucket, 0) + 1
         self.first_ms = min(self.first_ms or failure.first_ms, failure.first_ms)
         if failure.at_ms >= self.last_ms:
             self.last_ms, self.example, self.message = failure.at_ms, failure.id, failure.message
+
+    def compare_messages(self) -> None:
+        """Set ``differing`` and ``other_message``, after all failures have been added.
+
+        Many messages differ only in an ID. The one that shares the fewest words is likeliest to show another cause.
+        """
+        latest = next(member for member in self.members if member.id == self.example)
+        others = [member.message for member in self.members if member.message_hash != latest.message_hash]
+        sample, words = others[:: len(others) // COMPARED_MESSAGES_MAX + 1], set(self.message.split())
+        self.differing = len(others)
+        self.other_message = min(sample, key=lambda other: len(words.intersection(other.split())), default="")
 
 
 @attrs.frozen
@@ -118,6 +136,7 @@ class Failure:
     is_compensated: bool = False
     may_change: bool = False
     bytes_searched: int = 0
+    message_hash: bytes = b""  # The hash also covers the part that was cut from a long message.
 
 
 @attrs.define
@@ -162,6 +181,10 @@ class FailureSearch:
                 if cost >= TASKS_PER_YIELD:
                     cost = 0
                     yield
+        for group in self.groups.values():
+            group.compare_messages()
+            if group.differing:
+                yield
 
     def _add(self, failure: Failure) -> None:
         """Add a failure to the group of its kind.
@@ -202,8 +225,11 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     # must read it again.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
+    message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
-    return Failure(kind, is_dead, first_ms or at_ms, at_ms, id, message, steps.is_undone, may_change, bytes_searched)
+    return Failure(
+        kind, is_dead, first_ms or at_ms, at_ms, id, message, steps.is_undone, may_change, bytes_searched, message_hash
+    )
 
 
 def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: str) -> tuple[int | None, int]:

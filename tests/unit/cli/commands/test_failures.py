@@ -20,6 +20,14 @@ def test_failures_are_listed_with_error_and_location():
     assert json.loads(run(FakeClient(), "failures", "-o", "json").stdout)[0]["example"] == ID
 
 
+def test_differing_messages_are_marked():
+    client = FakeClient(failures=[FailureGroup("q", "t", "E", "", 27, 1, NOW, NOW, "no such user", ID, differing=25)])
+    assert "(3 of 28) no such user" in run(client, "failures", terminal=True).stdout
+    piped = run(client, "failures")
+    assert "\tno such user\t" in piped.stdout
+    assert "tq list" in piped.stderr
+
+
 def test_no_failures_prints_a_message():
     assert "no dead or retrying tasks" in run(FakeClient(failures=[]), "failures", terminal=True).stderr
 
