@@ -22,7 +22,7 @@ from tq.util.time_format import format_rough_duration
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
-    "blocked", "limited", "replicas_disagree", "rejected",
+    "blocked", "limited", "replicas_disagree", "failing_worker", "rejected",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -215,6 +215,7 @@ def scan_problems(
         recent_rates = None if history is None else history.lately.get(group.queue)
         yield _check_failure_group(group, recent_rates)
     yield from _check_workers(workers or ())
+    yield from _find_failing_workers(workers or ())
     yield from map(_check_limit, limits or ())
 
 
@@ -405,6 +406,34 @@ def _check_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
                 "capacity"
             )
             yield Problem("stuck", "today", text, worker.name, None, "restart the worker", "tq workers", count=stuck)
+
+
+def _find_failing_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
+    """Yield a problem for each worker that has recently failed most attempts, unlike a peer that does the same work."""
+    counts = [
+        (worker, failed, failed + completed)
+        for worker in workers
+        if isinstance(failed := worker.stats.get("recent_failed"), int)
+        and isinstance(completed := worker.stats.get("recent_completed"), int)
+        and failed + completed >= FAILING_COUNT_MIN
+    ]
+    failing = [(worker, failed, total) for worker, failed, total in counts if failed > total / 2]
+    if not failing:
+        return
+    healthy_roles = {_role_of(worker) for worker, failed, total in counts if failed < total * FAILING_SHARE_MIN}
+    for worker, failed, total in failing:
+        if _role_of(worker) in healthy_roles:
+            text = (
+                f"Worker {worker.name} has failed {failed:,} of its {total:,} recent attempts, while another worker "
+                "with the same queues and task types is succeeding"
+            )
+            action = "check its log, and stop it if it is broken"
+            command = quote_command("tq workers drain {}", worker.name)
+            yield Problem("failing_worker", "today", text, worker.name, None, action, command, count=failed)
+
+
+def _role_of(worker: Worker) -> tuple[frozenset[str], frozenset[str]]:
+    return frozenset(worker.queues), frozenset(worker.types)
 
 
 def _format_pending(count: int) -> str:

@@ -142,6 +142,26 @@ def test_missing_workers_are_reported_once() -> None:
     assert problem.since == 50.0
 
 
+@pytest.mark.parametrize(
+    ("own", "peers", "peer_queues", "is_named"),
+    [
+        ((0, 10), (20, 1), WORKER.queues, True),
+        ((0, 9), (20, 0), WORKER.queues, False),
+        ((30, 20), (20, 0), WORKER.queues, False),
+        ((0, 50), (20, 20), WORKER.queues, False),
+        ((0, 50), (0, 0), WORKER.queues, False),
+        ((0, 50), (20, 0), ("other",), False),
+    ],
+)
+def test_worker_is_named_if_it_recently_failed_what_a_peer_completes(own, peers, peer_queues, is_named) -> None:
+    def stats(completed: int, failed: int) -> dict[str, int]:
+        return {"completed": 10**6, "failed": failed, "recent_completed": completed, "recent_failed": failed}
+
+    peer = attrs.evolve(WORKER, name="w2", queues=peer_queues, stats=stats(*peers))
+    problems = list_problems(HEALTHY_STATUS, (), [attrs.evolve(WORKER, stats=stats(*own)), peer], ())
+    assert [(p.code, p.urgency, p.about) for p in problems] == [("failing_worker", "today", "w1")] * is_named
+
+
 def test_worker_with_a_blocked_event_loop_is_an_urgent_problem() -> None:
     worker = attrs.evolve(WORKER, stats={"blocked_ms": 42_000, "blocked_loop": "asyncio"})
     (problem,) = list_problems(HEALTHY_STATUS, (), [worker], ())

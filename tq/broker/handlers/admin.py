@@ -46,7 +46,9 @@ NODE_STATS: Final = (
     "node", "version", "uptime_ms", "disk_free_bytes", "disk_is_low", "clock_offset_ms", "clock", "peers", "raft",
 )  # fmt: skip
 """The statistics that reveal nothing about queues, so that a restricted API key may see them."""
-WORKER_TASK_STATS: Final = frozenset({"running", "stuck", "claimed", "completed", "failed", "stopped", "stale"})
+WORKER_TASK_STATS: Final = frozenset(
+    {"running", "stuck", "claimed", "completed", "failed", "stopped", "stale", "recent_completed", "recent_failed"}
+)
 """The statistics in a worker's heartbeat that count tasks, which may belong to hidden queues."""
 
 

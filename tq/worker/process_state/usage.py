@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from tq.worker.lifecycle.watchdog import WatchedLoop
 from tq.worker.process_state.leak_check import LeakMonitor
 
 INTERNAL_THREADS_MAX: Final = 50  # Trio's thread pool, the event loops and the heartbeat thread.
+RECENT_MS: Final = 300_000
 REVISION_WAIT_S: Final = 1.0
 
 MEASUREMENT_ERRORS: Final = (psutil.Error, OSError)  # The process has exited, or no descriptor is free to read /proc.
@@ -40,6 +42,21 @@ def versions() -> dict[str, str]:
     return {"version": VERSION, "app_version": app_version[:100]} if app_version else {"version": VERSION}
 
 
+class RecentOutcomes:
+    """Derives the outcomes of about the last ``RECENT_MS`` from samples of the worker's lifetime counters."""
+
+    def __init__(self) -> None:
+        self._baseline = (0, 0)
+        self._samples: deque[tuple[int, tuple[int, int]]] = deque()
+
+    def measure(self, now_ms: int, completed: int, failed: int) -> dict[str, int]:
+        self._samples.append((now_ms, (completed, failed)))
+        while self._samples[0][0] <= now_ms - RECENT_MS:
+            _sampled_ms, self._baseline = self._samples.popleft()
+        completed_before, failed_before = self._baseline
+        return {"recent_completed": completed - completed_before, "recent_failed": failed - failed_before}
+
+
 class UsageReporter:
     """Builds the statistics of a heartbeat, including the usage of child processes. Called on the heartbeat thread."""
 
@@ -60,6 +77,7 @@ class UsageReporter:
         self._core = core
         self._clock = clock
         self._started_ms = clock.monotonic_ms()
+        self._recent_outcomes = RecentOutcomes()
         self._slots = slots
         self._child_pids = get_child_pids
         self._processes = {os.getpid(): psutil.Process()}
@@ -99,6 +117,7 @@ class UsageReporter:
             "claimed": statistics.claimed,
             "completed": statistics.completed,
             "failed": statistics.failed,
+            **self._recent_outcomes.measure(self._clock.monotonic_ms(), statistics.completed, statistics.failed),
             "stopped": statistics.stopped,
             # The number of outcomes that the broker rejected because their attempts had already ended.
             "stale": statistics.stale,

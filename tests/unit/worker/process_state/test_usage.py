@@ -60,3 +60,15 @@ def test_measurement_errors_are_tolerated(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(psutil.Process, "cpu_percent", fails)
     stats = usage()
     assert (stats["draining"], stats["slots"], stats["rss_bytes"]) == (1, 4, 0)
+
+
+def test_recent_outcomes_cover_five_minutes() -> None:
+    rig = CoreRig()
+    usage = UsageReporter(rig.core, 4, list, lambda: False, rig.clock)
+    recent = []
+    for completed, failed in [(9_000, 0), (9_000, 30), (9_001, 50), (9_001, 50), (9_001, 50)]:
+        rig.clock.advance_ms(150_000)
+        rig.core.statistics.completed, rig.core.statistics.failed = completed, failed
+        stats = usage()
+        recent.append((stats["recent_completed"], stats["recent_failed"]))
+    assert recent == [(9_000, 0), (9_000, 30), (1, 50), (1, 20), (0, 0)]
