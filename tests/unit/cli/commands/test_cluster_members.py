@@ -78,7 +78,7 @@ def test_add_shows_the_plan_confirms_and_waits_for_voters() -> None:
     cluster = Cluster("abc", "abcd", "abcde")
     cluster.busy = 3
     result = cluster.run("add", "d", "e", interactive=True, text="y\n")
-    assert result.stderr.splitlines() == [
+    assert result.stderr.replace(" y\n", "").splitlines() == [  # Older versions of typer echo the answer.
         "  stage     voters  failures tolerated",
         "  now            3                   1",
         "  during         4                   1",
