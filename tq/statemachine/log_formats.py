@@ -108,3 +108,7 @@ PURGE_MARKS_FORMAT: Final = 8
 
 SUSPECTS_FORMAT: Final = 8
 """Tasks that reach ``crashes_max`` beside other tasks run again, one at a time."""
+HOME_QUEUES_FORMAT: Final = 8
+"""A stopped version keeps its limits until other code serves one of the queues that it served."""
+DECLARATION_EVICTION_FORMAT: Final = 8
+"""Unused hooks and retired limits are deleted when new ones would not fit otherwise."""

@@ -27,7 +27,15 @@ class Version:
     tasks: dict[str, TaskDeclaration]
     limits: dict[str, bool]
     rekeyed_at: dict[tuple[str, str], int]
+    home: set[str]  # The declared queues that its sessions have served
     sessions: set[bytes] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.declared = list(self.tasks.values())
+
+    def protects(self, limit: str) -> bool:
+        users = [task for task in self.declared if task.has_key(limit) is not None]
+        return any(task.queue in self.home for task in users or self.declared)
 
 
 class Manifests:
@@ -56,9 +64,11 @@ class Manifests:
         if version not in self.connected:
             self.dormant = [one for one in self.dormant if one is not version]
             tasks = {row[0]: TaskDeclaration(*row) for row in command.declarations}
-            version = Version(content, tasks, dict(command.limits), version.rekeyed_at if version else {})
+            history = (version.rekeyed_at, version.home) if version else ({}, set())
+            version = Version(content, tasks, dict(command.limits), *history)
             self.connected.insert(0, version)
         version.sessions.add(command.session)
+        version.home |= {task.queue for task in version.declared if self.serves(version, task.queue)}
         self._supersede()
         return None
 
@@ -73,13 +83,17 @@ class Manifests:
     def _supersede(self) -> None:
         before = self.limits
         for old in self.dormant:
-            for type_, task in list(old.tasks.items()):
-                for new in [one for one in self.connected if type_ in one.tasks]:
-                    if new.tasks[type_].queue == task.queue or self.serves(new, task.queue):
-                        self._inherit(old, task, new)
-                        old.tasks.pop(type_, None)
-                        old.limits = {}
-        self.dormant = [version for version in self.dormant if version.tasks]
+            for task in old.declared:
+                was_kept = task.type in old.tasks
+                for new in [one for one in self.connected if task.type in one.tasks]:
+                    if new.tasks[task.type].queue == task.queue or self.serves(new, task.queue):
+                        if was_kept:
+                            self._inherit(old, task, new)
+                        old.tasks.pop(task.type, None)
+                        if any(self.serves(new, queue) for queue in old.home):
+                            old.limits = {}
+                        old.limits = {name: once for name, once in old.limits.items() if old.protects(name)}
+        self.dormant = [version for version in self.dormant if version.tasks or (version.limits and version.home)]
         for name in before.keys() - self.limits.keys():
             self.model.named_limits.retire(name)
 

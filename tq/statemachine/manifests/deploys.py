@@ -3,12 +3,16 @@
 A version outlives its workers, because tasks are also submitted while all workers are down. A dormant version loses a
 task type when a connected one *supersedes* it (``Version.supersedes``), which is how both a deploy and a rollback end.
 It loses its limits together with its first type, so that a deleted task type does not keep them in force.
+
+A pool that imports extra modules and then stops looks like such a deploy. A version therefore keeps the limits of the
+queues that it served until its successor serves one of them (``Version.limits_left_by``).
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from hashlib import blake2b
+from itertools import product
 from typing import Final
 
 from tq import limits
@@ -18,6 +22,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import ManifestDeclare
 from tq.statemachine.limits import limit_changes
+from tq.statemachine.log_formats import HOME_QUEUES_FORMAT
 from tq.statemachine.manifests.version import Version
 from tq.store import keys
 from tq.store.tables import Table
@@ -57,6 +62,10 @@ def on_session_end(ctx: ApplyContext, session: Session) -> None:
         return
     ctx.txn.delete(Table.KEYS, keys.manifest_of_session(session.id))
     version.queues -= Counter(session.queues)
+    served = version.declared_queues.intersection(session.queues)
+    if ctx.state_format >= HOME_QUEUES_FORMAT and not served <= version.home:
+        version.home |= served
+        version.save_state(ctx.txn)
     if not version.is_connected:
         version.position = keys.POSITION.pack(*ctx.next_position())
         version.save_state(ctx.txn)
@@ -75,7 +84,7 @@ def _introduce(ctx: ApplyContext, digest: bytes, content: bytes, *, is_late: boo
     if hidden := version.scope.find_hidden(list(version.limits)):
         raise PermissionDenied(f"cannot declare limit {hidden[0]!r}: the worker's API key does not allow that name")
     if digest in versions:
-        version.rekeyed_ms = versions[digest].rekeyed_ms
+        version.rekeyed_ms, version.home = versions[digest].rekeyed_ms, versions[digest].home
     else:
         _make_capacity(ctx, version)
         ctx.txn.put(Table.KEYS, keys.manifest(digest), content)
@@ -92,7 +101,8 @@ def _make_capacity(ctx: ApplyContext, new: Version) -> None:
     candidates = (
         old
         for old in reversed(versions)
-        if not old.is_connected and all(new.may_replace(old, task.queue) for task in old.tasks.values())
+        if not old.is_connected
+        and all(new.may_replace(old, task.queue) for task in (old.tasks or old.declared).values())
     )
     evicted: list[Version] = []
     while len(versions) - len(evicted) >= limits.MANIFESTS_MAX or size > limits.MANIFESTS_BYTES_MAX:
@@ -121,12 +131,16 @@ def _supersede(ctx: ApplyContext) -> None:
                 rekeyed = [new for new in successors if _note_rekeyed(ctx, old, new, type_)]
                 changed |= dict.fromkeys([old, *rekeyed])
                 del old.tasks[type_]
+    connected = [version for version in index.versions.values() if version.is_connected]
+    dormant = [version for version in index.versions.values() if not version.is_connected]
+    for old, new in product(dormant, connected):
+        if old.limits and (left := old.limits_left_by(new)) != old.limits:
+            old.limits, changed[old] = left, None
     for version in changed:
-        if not version.is_connected:
-            version.limits = {}
         version.save_state(ctx.txn)
-    for version in [version for version in index.versions.values() if not (version.tasks or version.is_connected)]:
-        _delete(ctx, version)
+    for old in dormant:
+        if not (old.tasks or (old.limits and old.home)):
+            _delete(ctx, old)
     index.refresh()
     for name in sorted(declared_limits.keys() - index.limits.keys()):
         limit_changes.retire(ctx, name)
