@@ -74,6 +74,7 @@ from tq.store.txn import Txn
 __all__ = ["Settings", "StateMachine", "encode_entry"]
 
 _SETTINGS_DEFAULT: Final = Settings()
+_DECLARED_BYTES_PER_OPERATION: Final = 256  # About seven schedules, or twelve routes of a hook.
 _STANDALONE_FLAGS: Final = t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.HAS_QUEUE_DEFAULTS | t.LIMITED
 _ENTRY_HEADER: Final = cbor.array_header(3)
 
@@ -245,6 +246,15 @@ class StateMachine:
         return self.queue_capacity(queue) > 0
 
     @property
+    def named_limits(self) -> LimitIndex:
+        return self._named_limits
+
+    def declaration_weight(self, session_id: bytes) -> int:
+        """Estimate the operations that withdraw a session's hooks, schedules and limits, from their stored size."""
+        rows = [key(session_id) for key in (keys.hooks_declared_by, keys.declared_by, keys.limits_declared_by)]
+        return sum([len(self._txn.get(Table.KEYS, row) or b"") for row in rows]) // _DECLARED_BYTES_PER_OPERATION
+
+    @property
     def session_count(self) -> int:
         """The number of open worker sessions."""
         return len(self._sessions)
@@ -290,6 +300,8 @@ class StateMachine:
         if ctx.key_limits:
             prefetch.recall_closed(ctx)
             key_limits.flush(ctx)
+        if self.hooks.unsaved:
+            self.hooks.flush(self._txn)
         self.settings = ctx.settings
         self.cron_changes += ctx.crons_changed
         self._counts.flush(self._txn)

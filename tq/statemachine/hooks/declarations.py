@@ -12,6 +12,7 @@ KEYS has a row for each session that has declared hooks: CBOR ``[[type, [[queue,
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any
 
 from tq import limits
@@ -23,8 +24,9 @@ from tq.model.task_spec import check_name
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import HooksDeclare, HooksRemove
+from tq.statemachine.hooks import eviction
 from tq.statemachine.hooks.hook_index import Version
-from tq.statemachine.log_formats import FORMER_HOOKS_FORMAT, HIDDEN_HOOKS_FORMAT
+from tq.statemachine.log_formats import DECLARATION_EVICTION_FORMAT, FORMER_HOOKS_FORMAT, HIDDEN_HOOKS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -38,6 +40,8 @@ def declare(ctx: ApplyContext, command: HooksDeclare) -> TqError | None:
         declarations = _validate(ctx, [HookDeclaration(*row) for row in command.declarations])
         if ctx.state_format >= HIDDEN_HOOKS_FORMAT:
             ctx.hooks.check_visible(declarations, ctx.scope_of(session))
+        if ctx.state_format >= DECLARATION_EVICTION_FORMAT:
+            eviction.make_capacity(ctx, declarations, ctx.scope_of(session))
     except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
         return error
     # The new versions are counted before the old ones are withdrawn, so that an unchanged version keeps its age.
@@ -55,7 +59,7 @@ def remove(ctx: ApplyContext, command: HooksRemove) -> int:
     if routes is None:
         return 0
     removed = [queue for queue in command.queues if routes.pop(queue, None)]
-    ctx.hooks.save(ctx.txn, command.type)
+    ctx.hooks.mark_changed(command.type)
     return len(removed)
 
 
@@ -75,22 +79,22 @@ def on_session_end(ctx: ApplyContext, session: bytes) -> None:
 def _validate(ctx: ApplyContext, declarations: list[HookDeclaration]) -> list[HookDeclaration]:
     """Return the declarations in canonical form, or raise the error of the first invalid one."""
     valid: dict[str, HookDeclaration] = {}
-    route_count = sum(map(len, ctx.hooks.by_type.values()))
+    route_count = ctx.hooks.route_count
     for type_, queues, states, template in declarations:
         if check_name("hooks.type", type_) in valid:
             raise InvalidRequest.of("hooks.type", type_, "a task type can have only one hook")
         check_template(template)
-        distinct = sorted({check_name("hooks.queues", queue) for queue in queues})
+        distinct = list(_check_queues(tuple(queues)))
         valid[type_] = HookDeclaration(type_, distinct, check_states(states), template)
-        route_count += len(set(distinct) - ctx.hooks.by_type.get(type_, {}).keys())
-        if route_count > limits.HOOKS_MAX:
-            raise InvalidRequest.of(
-                "hooks.type",
-                type_,
-                f"a cluster can watch at most {limits.HOOKS_MAX:,} pairs of task type and queue. Let each worker serve "
-                "fewer queues, or delete unused hooks with `tq hooks remove`",
-            )
+        route_count += ctx.hooks.count_new_routes(valid[type_])
+        if route_count > limits.HOOKS_MAX and ctx.state_format < DECLARATION_EVICTION_FORMAT:
+            raise eviction.table_full(type_)
     return list(valid.values())
+
+
+@lru_cache(maxsize=64)  # A worker watches the same queues for most of its hooks.
+def _check_queues(queues: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(sorted({check_name("hooks.queues", queue) for queue in queues}))
 
 
 def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
@@ -109,7 +113,7 @@ def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
             versions.append(version)
         version.sessions += 1
         positions.append([queue, version.position])
-    ctx.hooks.save(ctx.txn, type_)
+    ctx.hooks.mark_changed(type_)
     return positions
 
 
@@ -127,8 +131,9 @@ def _withdraw(ctx: ApplyContext, declared: list[Any]) -> None:
             for version in routes.get(queue, ()):
                 if version.position == position:
                     version.sessions -= 1
-                    routes[queue] = _remaining_versions(ctx, type_, queue)
-        ctx.hooks.save(ctx.txn, type_)
+                    if not version.sessions:
+                        routes[queue] = _remaining_versions(ctx, type_, queue)
+        ctx.hooks.mark_changed(type_)
     _delete_obsolete(ctx, [type_ for type_, _positions in watched], ctx.sessions.values())
 
 
@@ -167,4 +172,4 @@ def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable
                         by_type[type_].pop(queue, None)
                         changed.add(type_)
     for type_ in sorted(changed):
-        ctx.hooks.save(ctx.txn, type_)
+        ctx.hooks.mark_changed(type_)

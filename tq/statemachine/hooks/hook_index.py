@@ -51,6 +51,7 @@ class HookIndex:
     Attributes:
         by_type: The versions by task type and queue name. It is empty in a cluster without hooks.
         orphaned: The orphaned names by watched type. A change replaces the dictionary, so the leader can detect it.
+        unsaved: The types that the current log entry has changed. A fleet's sessions all change the same rows.
     """
 
     def __init__(self, txn: ReadTxn) -> None:
@@ -59,9 +60,17 @@ class HookIndex:
             type_, routes = cbor.loads(raw)
             self.by_type[type_] = {queue: [Version(*row) for row in rows] for queue, rows in routes}
         self.orphaned: dict[str, list[str]] = {}
+        self.unsaved: set[str] = set()
         self._names: dict[str, list[str]] = dict(cbor.loads(raw) for _, raw in scan(txn, Table.KEYS, keys.FORMER_HOOKS))
         for type_ in self._names:
             self._find_orphaned(type_)
+
+    @property
+    def route_count(self) -> int:
+        return sum(map(len, self.by_type.values()))
+
+    def count_new_routes(self, hook: HookDeclaration) -> int:
+        return len(set(hook.queues).difference(self.by_type.get(hook.type, ())))
 
     def aliases(self, app: AppVersion | None) -> dict[str, str]:
         """Return the orphaned names whose calls a version of an app takes, each with its own name for the hook."""
@@ -111,20 +120,26 @@ class HookIndex:
         newest = self.by_type[type_][queue][-1]
         return newest.template if state in newest.states else None
 
-    def save(self, txn: Txn, type_: str) -> None:
-        """Store a type's routes after a change, or forget the type if it has none left."""
-        routes = self.by_type[type_]
-        if routes:
-            rows = [
-                [queue, [[item.states, item.template, item.position, item.sessions] for item in versions]]
-                for queue, versions in routes.items()
-            ]
-            txn.put(Table.KEYS, keys.hooks_of(type_), cbor.dumps([type_, rows]))
-        else:
+    def mark_changed(self, type_: str) -> None:
+        """Note a change to a type's routes for ``flush``, and forget the type if it has none left."""
+        self.unsaved.add(type_)
+        if not self.by_type[type_]:
             del self.by_type[type_]
-            txn.delete(Table.KEYS, keys.hooks_of(type_))
         if type_ in self._names:
             self._find_orphaned(type_)
+
+    def flush(self, txn: Txn) -> None:
+        """Store the routes of the changed types."""
+        for type_ in sorted(self.unsaved):
+            rows = [
+                [queue, [[item.states, item.template, item.position, item.sessions] for item in versions]]
+                for queue, versions in self.by_type.get(type_, {}).items()
+            ]
+            if rows:
+                txn.put(Table.KEYS, keys.hooks_of(type_), cbor.dumps([type_, rows]))
+            else:
+                txn.delete(Table.KEYS, keys.hooks_of(type_))
+        self.unsaved.clear()
 
     def views(self, type_: str) -> list[HookView]:
         """Describe the hooks that apply to a task type, sorted by queue."""

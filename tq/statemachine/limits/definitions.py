@@ -40,6 +40,7 @@ class Definition:
         is_removed: Whether the last manifest that declared the limit has been superseded.
         kind_changed_ms: When the limit replaced a retired one of another kind, whose usage does not count.
         is_offered: Whether only submitters have declared the limit. A worker's declaration then replaces it.
+        removed_ms: When ``is_removed`` was last set, or 0 if that was before log format 8.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Definition:
     is_removed: bool = False
     kind_changed_ms: int = 0
     is_offered: bool = False
+    removed_ms: int = 0
 
     @property
     def is_retired(self) -> bool:
@@ -75,6 +77,8 @@ class Definition:
         row: list[object] = [self.name, self.kind, self.declared, self.override, versions, former_rates]
         if self.is_removed or self.kind_changed_ms or self.is_offered:
             row += [self.is_removed, self.kind_changed_ms, self.is_offered]
+            if self.removed_ms:
+                row.append(self.removed_ms)
         txn.put(Table.KEYS, keys.limit_definition(limit_id(self.name)), cbor.dumps(row))
 
 

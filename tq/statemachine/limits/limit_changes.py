@@ -6,6 +6,7 @@ moved in slices (the KEYS_SET timer).
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from tq import limits
@@ -17,8 +18,9 @@ from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
 from tq.statemachine.commands.named_limits import SUBMITTER
 from tq.statemachine.limits import charges, key_limits, rejected_calls
 from tq.statemachine.limits.definitions import Definition, limit_id, without_key
+from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.named_limit import NamedLimit
-from tq.statemachine.log_formats import OFFERED_LIMITS_FORMAT
+from tq.statemachine.log_formats import DECLARATION_EVICTION_FORMAT, OFFERED_LIMITS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -42,7 +44,7 @@ def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
             if check_limit_name("limits.name", name) in values:
                 raise InvalidRequest.of("limits.name", name, "the app declares two limits with this name")
             values[name] = kind, _check_value(ctx, name, kind, text)
-        _check_capacity(ctx, list(values))
+        _make_capacity(ctx, list(values))
     except (InvalidRequest, Conflict) as error:
         return error
     # The new values are counted before the old ones are removed, so that an unchanged value keeps its age.
@@ -58,10 +60,13 @@ def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
 def _offer(ctx: ApplyContext, name: str, kind: str, text: str) -> TqError | None:
     """Let a submitter's value apply, unless a worker or an operator has defined the limit."""
     known = ctx.named_limits.definitions.get(limit_id(name))
-    if not (len(ctx.named_limits.definitions) < OFFERED_NAMES_MAX if known is None else known.is_offered):
+    if not (
+        count_for_offers(ctx.named_limits, ctx.state_format) < OFFERED_NAMES_MAX if known is None else known.is_offered
+    ):
         return None
     try:
         text = _check_value(ctx, check_limit_name("name", name), kind, text)
+        _make_capacity(ctx, [name])
     except (InvalidRequest, Conflict) as error:
         return error
     definition = _get_or_create(ctx, name, kind)
@@ -71,6 +76,13 @@ def _offer(ctx: ApplyContext, name: str, kind: str, text: str) -> TqError | None
         definition.save(ctx.txn)
         _apply_value(ctx, name)
     return None
+
+
+def count_for_offers(index: LimitIndex, state_format: int) -> int:
+    """Return the number of names that count toward ``OFFERED_NAMES_MAX``."""
+    if state_format < DECLARATION_EVICTION_FORMAT:
+        return len(index.definitions)
+    return sum([not definition.is_retired for definition in index.definitions.values()])
 
 
 def on_session_end(ctx: ApplyContext, session: bytes) -> None:
@@ -87,6 +99,8 @@ def retire(ctx: ApplyContext, name: str) -> None:
     definition = ctx.named_limits.definitions.get(limit_id(name))
     if definition is not None:
         definition.is_removed = True
+        if ctx.state_format >= DECLARATION_EVICTION_FORMAT:
+            definition.removed_ms = ctx.time_ms
         definition.save(ctx.txn)
         _apply_value(ctx, name)
 
@@ -95,6 +109,8 @@ def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
     """Set, unset, pause or resume a limit or one of its keys."""
     try:
         text = _check_change(ctx, command)
+        if text is not None:
+            _make_capacity(ctx, [command.name])
     except (InvalidRequest, Conflict, NotFound) as error:
         return error
     limit = charges.load(ctx, command.name, command.key)
@@ -129,13 +145,17 @@ def _unset(ctx: ApplyContext, definition: Definition) -> None:
     """Remove a limit's override, or delete a limit that neither a session nor a stored manifest declares."""
     name = definition.name
     if not definition.versions and name not in ctx.manifests.limits:
-        del ctx.named_limits.definitions[limit_id(name)]
-        ctx.txn.delete(Table.KEYS, keys.limit_definition(limit_id(name)))
-        _apply_value(ctx, name)
+        _delete(ctx, name)
     elif not definition.versions and definition.override is None:
         retire(ctx, name)  # The manifest may belong to an app that will never run again.
     else:
         _set_override(ctx, definition, None)
+
+
+def _delete(ctx: ApplyContext, name: str) -> None:
+    del ctx.named_limits.definitions[limit_id(name)]
+    ctx.txn.delete(Table.KEYS, keys.limit_definition(limit_id(name)))
+    _apply_value(ctx, name)
 
 
 def not_found(name: str) -> NotFound:
@@ -155,7 +175,6 @@ def _check_change(ctx: ApplyContext, command: LimitChange) -> str | None:
         text = _check_value(ctx, name, str(command.kind), command.value, may_replace=command.key is None)
         if command.key is not None and not is_defined:
             raise not_found(name)
-        _check_capacity(ctx, [name])
         return text
     if command.change == "pause" and not 1 <= command.duration_ms <= limits.LIMIT_PAUSE_MS_MAX:
         raise InvalidRequest.of("duration_ms", command.duration_ms, "a pause must last from 1 ms to one day")
@@ -178,16 +197,32 @@ def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None, *, m
     return str(value)
 
 
-def _check_capacity(ctx: ApplyContext, names: list[str]) -> None:
+def _make_capacity(ctx: ApplyContext, names: list[str]) -> None:
+    """Delete the longest retired limits until these names fit, or change nothing and raise ``InvalidRequest``."""
     definitions = ctx.named_limits.definitions
     new_names = [name for name in names if limit_id(name) not in definitions]
-    if len(definitions) + len(new_names) > limits.NAMED_LIMITS_MAX:
+    excess = len(definitions) + len(new_names) - limits.NAMED_LIMITS_MAX
+    if excess <= 0:
+        return
+    retired = sorted((one.removed_ms, one.name) for one in definitions.values() if one.is_retired)
+    unused = (name for _removed_ms, name in retired if name not in names and not _is_in_use(ctx, name))
+    evicted = list(islice(unused, excess)) if ctx.state_format >= DECLARATION_EVICTION_FORMAT else []
+    if len(evicted) < excess:
         raise InvalidRequest.of(
             "name",
             new_names[-1],
             f"a cluster can have at most {limits.NAMED_LIMITS_MAX:,} named limits. Use one limit with keys, or delete "
             "unused limits with `tq limits unset`",
         )
+    for name in evicted:
+        _delete(ctx, name)
+
+
+def _is_in_use(ctx: ApplyContext, name: str) -> bool:
+    """Return whether pending tasks need a limit, or one of its keys has an override or a pause."""
+    id = limit_id(name)
+    prefix = keys.ranked_keys(id)
+    return bool(key_limits.gates(ctx).limit(id).waiting or ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1))
 
 
 def _get_or_create(ctx: ApplyContext, name: str, kind: str) -> Definition:
@@ -203,6 +238,7 @@ def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: 
     old_value, was_retired, versions = definition.value, definition.is_retired, definition.versions
     if count > 0:
         definition.is_removed = definition.is_offered = False
+        definition.removed_ms = 0
     versions[text] = versions.get(text, 0) + count
     if not versions[text]:
         del versions[text]

@@ -61,7 +61,8 @@ def _recount_hooks(txn: Txn) -> None:
             for version in versions:
                 version.sessions = sessions[type_, queue, version.position]
             routes[queue] = [version for version in versions if version.sessions] or versions[-1:]
-        hooks.save(txn, type_)
+        hooks.mark_changed(type_)
+    hooks.flush(txn)
 
 
 def _recount_schedules(txn: Txn, losses: Losses) -> None:
