@@ -34,7 +34,7 @@ from tq.statemachine import commands
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.schedules.crons import Schedule
-from tq.statemachine.schedules.schedule_spec import ScheduleSpec
+from tq.statemachine.schedules.schedule_spec import ScheduleSpec, parse_task
 from tq.store.txn import ReadTxn
 
 COMMAND_BYTES: Final = 1_024
@@ -171,9 +171,9 @@ class CronHandlers:
         not in the store yet, so a second caller would find its name free. ``_pending_queues`` therefore lists each name
         with its queue in the meantime.
 
-        ``plans`` holds ``[name, definition]`` pairs. ``propose`` submits the command, and ``done`` receives its result.
+        ``plans`` has valid ``[name, definition]`` pairs. ``propose`` submits the command, and ``done`` gets its result.
         """
-        reservations = [(name, parse(ScheduleSpec.from_map(fields).task).queue) for name, fields in plans]
+        reservations = [(name, parse_task(fields["task"]).queue) for name, fields in plans]
 
         def on_applied(result: object, index: int = 0) -> None:
             for name, queue in reservations:
@@ -260,7 +260,7 @@ def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleS
     # Reject a task that contains a secret, such as an API key, outside its payload.
     if secret_errors := secret_scan.check_specs([plan.task]):
         raise secret_errors[0]
-    check_queues(requester, restricted_names(parse(plan.task)))
+    check_queues(requester, restricted_names(parse_task(plan.task)))
     return plan
 
 

@@ -79,7 +79,9 @@ class Leadership:
 
         # The in-memory state of workers.
         self.leader_check = LeaderCheck(context, replica.applier)
-        self.leases = leases = LeaseTable(clock, config.leases.lease_ms, config.leases.session_ms)
+        self.leases = leases = LeaseTable(
+            clock, config.leases.lease_ms, config.leases.session_ms, self._declaration_weight
+        )
         self.lease_holders = LeaseHolders(leases, propose, router)
         self.claims = ClaimManager(
             context, replica.applier, propose, self.leader_check.confirm, self.lease_holders, log_time.now_ms
@@ -256,6 +258,9 @@ class Leadership:
         """Let waiting workers claim newly submitted tasks in the same log entry that submits them."""
         if self.claims.upcoming.queued:
             self.claims.before_entry(self._context.node.last_index + 1, has_capacity=self.proposer.has_capacity)
+
+    def _declaration_weight(self, session: bytes) -> int:
+        return self._replica.machine.declaration_weight(session)  # Installing a snapshot replaces the state machine.
 
     def _on_first_entry_applied(self, result: object, index: int) -> None:
         """Load the sessions and leases from the store and start serving, unless the term's first entry failed.

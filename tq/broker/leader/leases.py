@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
+from tq import limits
 from tq.errors import SessionLost
 from tq.model.views import ProgressView, RunningStepView
 from tq.system import Clock
@@ -98,7 +99,10 @@ class WorkerSession:
 class LeaseTable:
     """The sessions and leases of all workers. Its length is the number of leases."""
 
-    def __init__(self, clock: Clock, lease_ms: int, session_ms: int) -> None:
+    def __init__(
+        self, clock: Clock, lease_ms: int, session_ms: int, declaration_weight: Callable[[bytes], int] = lambda _: 0
+    ) -> None:
+        self._declaration_weight = declaration_weight
         self._clock = clock
         self.lease_ms = lease_ms
         self.session_ms = session_ms
@@ -338,8 +342,8 @@ class LeaseTable:
     def expired_sessions(self, limit: int) -> list[bytes]:
         """Return the expired worker sessions, except those whose expiry was recently proposed to the Raft log.
 
-        ``limit`` caps the total number of leases that the returned sessions hold, where each session counts as at least
-        one. The first session is returned even if it exceeds the limit, because it could otherwise never be ended.
+        ``limit`` caps their total ``session_weight``. The first session is returned even if it exceeds the limit,
+        because it could otherwise never be ended.
         """
         now_ms = self._advance_time()
         cutoff_ms = self._expiry_cutoff_ms(now_ms)
@@ -376,8 +380,9 @@ class LeaseTable:
         return self.sessions[session].expires_ms - self.session_ms
 
     def session_weight(self, session: bytes) -> int:
-        """Return the cost of ending a session: its number of leases, but at least 1."""
-        return max(1, self._lease_counts.get(session, 0))
+        """Return the cost of ending a session: its leases and declarations, from 1 to a whole log entry."""
+        weight = self._lease_counts.get(session, 0) + self._declaration_weight(session)
+        return max(1, min(weight, limits.ENTRY_OPERATIONS_MAX))
 
     def mark_ending(self, leases: Iterable[Sequence[Any]] = (), sessions: Iterable[bytes] = ()) -> None:
         """Record that the leader has proposed Raft log entries that expire these leases and sessions.

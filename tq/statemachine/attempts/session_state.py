@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from functools import lru_cache
+from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
@@ -15,6 +16,9 @@ from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
+
+# The workers of one app share their set of lanes, which must therefore never be modified.
+_shared_lanes: Final = lru_cache(maxsize=32)(feature_queues.claimable_lanes)
 
 
 class Session:
@@ -71,9 +75,7 @@ class Session:
         """Return the lanes that this worker can run. The result is cached until a type name is added or deleted."""
         if self._lanes_version != names.version:
             numbers = names.numbers
-            self._lanes = feature_queues.claimable_lanes(
-                [numbers[name] for name in self.types if name in numbers], self.features
-            )
+            self._lanes = _shared_lanes(tuple([numbers[name] for name in self.types if name in numbers]), self.features)
             self._lanes_version = names.version
         return self._lanes
 

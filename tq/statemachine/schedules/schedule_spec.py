@@ -8,6 +8,7 @@ are not stored. The expression and time zone are opaque strings here. Only the l
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import attrs
@@ -21,6 +22,8 @@ from tq.model.task_spec import ON_DONE, Spec, encode, parse
 
 NO_ID: Final = bytes(limits.ID_BYTES)
 FORBIDDEN_TASK_OPTIONS: Final = ("idempotency_key", "not_before_ms", "depends_on")
+_CHECKED_MAX: Final = 256  # Every worker of a fleet declares the same schedules, so their checks are cached.
+parse_task: Final = lru_cache(maxsize=_CHECKED_MAX)(parse)
 
 
 @attrs.frozen
@@ -55,11 +58,7 @@ class ScheduleSpec:
             if name not in fields:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
         schedule = cls(**fields)
-        # Check that the largest possible run is still a valid task. Some overlap policies make a run depend on an
-        # earlier one, so the sample run's ID must differ from that of its placeholder dependency.
-        sample_id = b"\1".rjust(limits.ID_BYTES, b"\0")
-        earlier_runs = [NO_ID] if schedule.overlap in ("queue", "cancel") else []
-        parse(schedule.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
+        _check_largest_run(schedule)
         return schedule
 
     def to_map(self) -> dict[str, Any]:
@@ -85,6 +84,15 @@ class ScheduleSpec:
 
 
 _FIELDS: Final = attrs.fields(ScheduleSpec)
+
+
+@lru_cache(maxsize=_CHECKED_MAX)
+def _check_largest_run(schedule: ScheduleSpec) -> None:
+    """Check that the largest possible run is still a valid task."""
+    # Some overlap policies make a run depend on an earlier one, so the sample's ID must differ from that placeholder.
+    sample_id = b"\1".rjust(limits.ID_BYTES, b"\0")
+    earlier_runs = [NO_ID] if schedule.overlap in ("queue", "cancel") else []
+    parse(schedule.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
 
 
 def _check_string(name: str, value: object) -> None:
@@ -126,7 +134,7 @@ def _check_task(name: str, value: object) -> None:
             "arguments elsewhere and pass a reference to them",
             detail=detail,
         )
-    spec = parse(value)
+    spec = parse_task(value)
     if spec.id != NO_ID:
         raise InvalidRequest.of("id", spec.id, "a schedule's task cannot have an ID, because each run gets a new one")
     for field in FORBIDDEN_TASK_OPTIONS:

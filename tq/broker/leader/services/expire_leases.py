@@ -60,7 +60,7 @@ class LeaseExpiryService:
         draining = [session for session in expired if leases.sessions[session].is_draining]
         lost = [session for session in expired if not leases.sessions[session].is_draining]
         if lost:
-            # A command's weight counts toward the limit on work per log entry. A session weighs as much as its leases.
+            # A command's weight counts toward the limit on work per log entry.
             weight = sum(map(leases.session_weight, lost))
             self._propose(SessionsEnd(lost), weight, len(lost) * ITEM_BYTES, _ignore_result)
             # This keeps the next tick from proposing the same sessions again before the entry is applied.

@@ -7,13 +7,15 @@ from typing import Any
 import pytest
 
 from tests.unit.broker.rig import LEASES, SESSION, BrokerRig, complete, lease, task, task_id
+from tests.unit.statemachine.driver import Driver, id_of
+from tests.unit.statemachine.test_hooks import hook
 from tq.broker.leader.leases import REPROPOSE_MS, LeaseTable
 from tq.broker.leader.services.expire_leases import LEASES_PER_COMMAND, LeaseExpiryService
 from tq.errors import Backpressure, SessionLost
 from tq.model.enums import Outcome
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
-from tq.statemachine.commands import LeasesExpire, Report, SessionClose, SessionOpen, SessionsEnd
+from tq.statemachine.commands import HooksDeclare, LeasesExpire, Report, SessionClose, SessionOpen, SessionsEnd
 
 A, B = b"A" * 16, b"B" * 16
 
@@ -300,3 +302,19 @@ def test_claim_keeps_a_session_alive():
         broker_rig.advance_ms(3_100)
         assert peer.reply(rid).grants == []
     assert len(peer.call(m.Workers).workers) == 1
+
+
+def test_sessions_with_many_declarations_expire_in_several_entries(rig):
+    driver, sessions = Driver(), [id_of(n) for n in range(1, 21)]
+    rig.leases = LeaseTable(rig.clock, 1_000, 1_000, driver.machine.declaration_weight)
+    hooks = [hook(type=f"t{n}", queues=[f"q{n}" for n in range(50)]) for n in range(30)]
+    for session in sessions:
+        driver.open_session(session)
+        driver.execute(HooksDeclare(session, hooks))
+        rig.leases.open_session(session, "a", [], [])
+    rig.advance_ms(1_000)
+    service = LeaseExpiryService(rig.leases, rig._propose)
+    for _ in sessions:
+        service.run_once()
+    assert len(rig.proposed) > 1
+    assert [session for command, _weight in rig.proposed for session in command.sessions] == sessions
