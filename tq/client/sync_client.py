@@ -198,6 +198,7 @@ class Client(ClientBase, OperationHost[Operations]):
     resume_limit = client_method(Operations.resume_limit)
     hooks = client_method(Operations.hooks)
     remove_hooks = client_method(Operations.remove_hooks)
+    _declarations = client_method(Operations._declarations)
     publish = client_method(Operations.publish)
     subscribe = client_method(Operations.subscribe)
     get_key_values = client_method(Operations.get_key_values)

@@ -31,6 +31,7 @@ from tq.client.models import (
 )
 from tq.client.operations.promises import Settled
 from tq.client.operations.steps import StepPage
+from tq.protocol.messages import DeclarationsReply
 
 ID = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
 RAW_ID = bytes.fromhex(ID.replace("-", ""))
@@ -102,6 +103,7 @@ class FakeClient:
             },
             "transfer_leadership": "n2",
             "limits": [],
+            "_declarations": DeclarationsReply(0, 0, [], []),
             **answers,
         }
         self.requests: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []

@@ -34,6 +34,7 @@ from tq.broker.core.routing import Route, choose_route
 from tq.broker.handlers.admin import AdminHandlers
 from tq.broker.handlers.api_keys import ApiKeyHandlers
 from tq.broker.handlers.bulk_jobs import JobHandlers
+from tq.broker.handlers.declarations import DeclarationHandlers
 from tq.broker.handlers.durable_tasks import DurableTaskHandlers
 from tq.broker.handlers.failures import FailureHandlers
 from tq.broker.handlers.history import HistoryHandlers
@@ -125,6 +126,7 @@ class Dispatcher:
             self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
             LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor), ValueHandlers(replica),
+            DeclarationHandlers(replica),
         )  # fmt: skip
         for lookup in LOOKUPS:
             self._handlers[lookup] = partial(misses.handle, self._handlers[lookup])

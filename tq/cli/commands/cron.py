@@ -348,7 +348,7 @@ def sync(
         typer.Option(
             "--prune",
             help="Remove schedules that were defined in code but that neither this app nor any running worker "
-            "still defines.",
+            "still defines. Schedules of other apps are kept, unless they use one of this app's queues.",
         ),
     ] = False,
     dry_run: Annotated[
@@ -382,12 +382,18 @@ def sync(
             echo_line(f"registered: {', '.join(sorted(names))}")
         if not prune:
             return
-        # A schedule is obsolete if it came from code, and neither a running worker nor this app still defines it.
-        obsolete = [
-            schedule.name
-            for schedule in client.crons()
-            if not schedule.by_hand and not schedule.workers and schedule.name not in names
-        ]
+        undefined = [one for one in client.crons() if not one.by_hand and not one.workers and one.name not in names]
+        # An app that has scaled to zero has no worker to declare its schedules, and may need them in order to start.
+        types = {*app.handlers.types, *client._declarations(app.handlers.types, app.queues).former_types}
+        obsolete = []
+        for schedule in undefined:
+            if schedule.type in types or schedule.queue in app.queues:
+                obsolete.append(schedule.name)
+            else:
+                echo_line(
+                    f"kept: {schedule.name} in queue {schedule.queue}, which may belong to another app. To delete it, "
+                    f"run `{command('tq cron remove {}', schedule.name)}`"
+                )
         if dry_run or not obsolete:
             echo_line(f"would remove: {', '.join(obsolete)}" if obsolete else "no schedules to remove")
             return

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
+from tq import limits
 from tq.model import cbor
 from tq.model.named_limits import LimitUse, uses_from_wire
-from tq.statemachine.limits.definitions import read_definitions
+from tq.statemachine.limits.definitions import limit_id, read_definitions
 from tq.statemachine.limits.gated_lanes import LaneIndex, Place, add_count
 from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
 from tq.statemachine.table_scan import scan
@@ -49,11 +50,13 @@ class Charge(NamedTuple):
 
 
 class LimitIndex:
-    """The definitions and gated lanes, and counts of the steps' charges. All of it is derived from the store.
+    """The definitions and gated lanes, and counts of the steps' charges. These are derived from the store.
 
     Attributes:
         paused: The numbers of the paused queues, which their owner keeps up to date.
         charges_by_session: The number of each session's open requests and steps' charges.
+        unenforced_ms: When a new task last had each limit that was not enforced. It is lost at a restart, so no command
+            may depend on it.
     """
 
     def __init__(self, txn: ReadTxn, paused: Container[int]) -> None:
@@ -62,7 +65,22 @@ class LimitIndex:
         self.lanes = LaneIndex(txn)
         self.charges_by_session: dict[bytes, int] = {}
         self.requests_by_group: dict[bytes, int] = {}
+        self.unenforced_ms: dict[str, int] = {}
         self._peeked: dict[bytes, tuple[object, NamedLimit]] = {}
+
+    def is_enforced(self, name: str) -> bool:
+        definition = self.definitions.get(limit_id(name))
+        return definition is not None and not definition.is_retired
+
+    def note_submitted(self, uses: Iterable[LimitUse], now_ms: int) -> None:
+        """Record those of a new task's limits that are not enforced, for ``tq doctor``."""
+        recent = self.unenforced_ms
+        for use in uses:
+            recent.pop(use.name, None)
+            if not self.is_enforced(use.name):
+                recent[use.name] = now_ms
+                if len(recent) > limits.NAMED_LIMITS_MAX:
+                    del recent[next(iter(recent))]
 
     def peek_limit(self, txn: ReadTxn, id: bytes) -> NamedLimit:
         """Return the stored state of a limit or key, which the caller must not change.

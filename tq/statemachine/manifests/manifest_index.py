@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
+from tq.auth.permissions import QueueScope
 from tq.errors import TqError
 from tq.model.declared_options import DEFAULT_QUEUE, DeclaredOptions
 from tq.model.named_limits import LimitUse
@@ -74,6 +75,17 @@ class ManifestIndex:
     def declared_queue(self, type_: str) -> str | None:
         """Return the queue that the newest code declares for a task type."""
         return self.by_type[type_][0].tasks[type_].queue if type_ in self.by_type else None
+
+    def former_types(self, types: Collection[str], queues: Collection[str], scope: QueueScope) -> list[str]:
+        """Return the task types that only other versions of the app with these types and queues have."""
+        found = {
+            type_
+            for version in self.versions.values()
+            if version.yields_to(queues) and not version.declared.keys().isdisjoint(types)
+            for type_, task in version.tasks.items()
+            if task.queue in scope
+        }
+        return sorted(found.difference(types))
 
     def fill(self, spec: Spec, raw: bytes) -> bytes:
         """Return an encoded task with the published options that it omits, or ``raw`` itself. Raises ``TqError``."""

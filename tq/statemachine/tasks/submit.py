@@ -819,6 +819,7 @@ def _create(
         key_limits.set_limits(ctx, task.queue, spec)
     if spec.limits:
         task_limits.attach(task).own = spec.limits
+        ctx.named_limits.note_submitted(spec.limits, ctx.time_ms)
     if spec.idempotency_key is not None:
         task.flags |= t.HAS_IDEMPOTENCY
         txn.put(Table.KEYS, keys.idempotency(spec.idempotency_key), spec.id)

@@ -78,6 +78,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
     m.Limits: [(), ("salaries",)],
+    m.Declarations: [(["work"], ["salaries"])],
     m.Hooks: [(), ("work",)],
     m.OfferLimit: [("salaries", "rate", "5/s")],
     m.ChangeLimit: [("salaries", "resume")],

@@ -43,6 +43,7 @@ REQUESTS = {
     m.ChangeLimit: ("api", "set", None, "rate", "5/s"),
     m.Limits: (),
     m.Hooks: (),
+    m.Declarations: (["echo"], ["default"]),
     m.AcquireLimits: (SESSION, task_id(1), 1, 2, [["api", None, 1]]),
     m.SettleLimits: (SESSION, [[task_id(1), 1, 2, [], False, None]]),
     m.GetInputs: (SESSION, task_id(1), 1, b""),

@@ -1,0 +1,46 @@
+"""The handler with which ``tq doctor`` and ``tq cron sync`` inspect the declarations of all apps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.broker.core.handler_table import handles
+from tq.broker.core.requester import Requester
+from tq.broker.replica.replica import Replica
+from tq.protocol import messages as m
+from tq.statemachine.views.declaration_notes import scan_notes
+
+NOTES_MAX: Final = 1_000
+CHECKED_PER_CHUNK: Final = 50
+
+
+@attrs.frozen(eq=False)
+class DeclarationHandlers:
+    """The handler for DECLARATIONS."""
+
+    _replica: Replica
+
+    @handles(m.Declarations)
+    def check(self, requester: Requester, message: m.Declarations) -> None:
+        """Reply with the notes and the former task types that the caller may see."""
+        replica, rid = self._replica, message.rid
+        chunks = self._check(requester, message)
+        replica.when_applied(
+            requester, rid, message.min_index, lambda: replica.chunked_replies.reply(requester, rid, chunks)
+        )
+
+    def _check(self, requester: Requester, message: m.Declarations) -> Iterator[None]:
+        replica, scope, notes = self._replica, requester.principal.queues, []
+        for count, note in enumerate(scan_notes(replica.machine, replica.txn, scope, replica.log_time.now_ms()), 1):
+            if note is not None:
+                notes.append(note)
+                if len(notes) == NOTES_MAX:
+                    break
+            if count % CHECKED_PER_CHUNK == 0:
+                yield
+        former = replica.machine.manifests.former_types(set(message.types), set(message.queues), scope)
+        requester.send(m.DeclarationsReply(message.rid, replica.applied_index, notes, former[: limits.NAMES_MAX]))

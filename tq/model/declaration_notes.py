@@ -1,0 +1,20 @@
+"""The format in which a broker reports the declarations that an operator should look at."""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict
+
+
+class DeclarationNote(TypedDict):
+    """A conflict between workers, a limit that is not enforced, or a table that is nearly full.
+
+    The wire protocol lists the kinds with their fields, under "Manifests".
+    """
+
+    kind: str
+    name: str
+    queues: NotRequired[list[str]]
+    values: NotRequired[list[str]]
+    age_ms: NotRequired[int]
+    used: NotRequired[int]
+    maximum: NotRequired[int]

@@ -1,0 +1,39 @@
+"""Checks of the declarations that workers and submitters have made."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import attrs
+
+from tq import limits
+from tq.model.declaration_notes import DeclarationNote
+from tq.protocol import fields as f
+from tq.protocol.access import OPERATE, READ, AccessRule
+from tq.protocol.messages.base import ANY_NODE, MAPS, Index, Message, Request, Rid
+
+_NAMES = f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.NAMES_MAX)
+
+
+@attrs.frozen
+class Declarations(Request):
+    """A request for the notes about declarations, and for the former types of the app with ``types`` and ``queues``."""
+
+    TYPE = 0x51
+    ACCESS = AccessRule(READ | OPERATE, "checking declarations")
+    SERVED_BY = ANY_NODE
+    rid: Rid
+    types: Annotated[list[str], _NAMES]
+    queues: Annotated[list[str], _NAMES]
+    min_index: Index = 0
+
+
+@attrs.frozen
+class DeclarationsReply(Message):
+    """The notes as maps (tq/model/declaration_notes.py), and the types that only other versions of the app have."""
+
+    TYPE = 0xD1
+    rid: Rid
+    index: Index
+    notes: Annotated[list[DeclarationNote], MAPS]
+    former_types: Annotated[list[str], _NAMES]
