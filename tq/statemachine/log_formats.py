@@ -103,6 +103,8 @@ OFFERED_LIMITS_FORMAT: Final = 7
 
 # ---- Format 8 (release 0.7.0) ----
 
+REDACTED_FILTERS_FORMAT: Final = 8
+"""The audit log and finished bulk operations omit the text of a payload filter."""
 PURGE_MARKS_FORMAT: Final = 8
 """A task that is marked as purged gets no notice."""
 
