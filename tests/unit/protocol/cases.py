@@ -467,6 +467,10 @@ CASES: list[tuple[Message, str]] = [
         "00000004 36 8217f5",
     ),
     (
+        m.Failures(23, True, True),
+        "00000005 36 8317f5f5",
+    ),
+    (
         m.FailuresReply(23, 45, [{"queue": "mail", "dead": 2}], True),
         "00000019 b6 8417182d81a2657175657565646d61696c646465616402f5",
     ),
