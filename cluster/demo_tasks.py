@@ -7,7 +7,7 @@ from pathlib import Path
 
 import attrs
 
-from tq import App, Priority, Retry
+from tq import App, Priority, Retry, current
 
 app = App()
 
@@ -39,8 +39,13 @@ def total(counts: Iterable[Counts]) -> Counts:
 
 
 @app.cron("@every 1s")
-@app.task(priority=Priority.HIGH)
+@app.task(queue="reports", priority=Priority.HIGH)
 def report() -> str:
-    """Report progress. The cluster submits this task every second, ahead of all waiting tasks."""
-    queue = app.client.queues()[0]
+    """Report progress. The cluster submits this task every second, in a queue that the report does not count."""
+    # A node that has just restarted has outdated counts. After a linearizable read, this client never sees older data.
+    app.client.get(current().id, linearizable=True)
+    queues = app.client.queues(name="default")
+    if not queues:
+        return "no tasks were submitted yet"
+    queue = queues[0]
     return f"{queue.completed:,} tasks completed, {queue.running} running, {queue.pending_total:,} pending"

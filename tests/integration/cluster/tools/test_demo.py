@@ -45,6 +45,9 @@ def test_demo_survives_its_kills_and_prints_correct_totals() -> None:
     assert leader is not None, output
     assert re.search(rf"new leader is (?!{leader[1]})n\d", output), output
     assert re.search(r"\d tasks completed, \d+ running, \d+ pending", output), output
+    completed = [int(count) for count in re.findall(r"(\d+) tasks completed", output)]
+    assert completed == sorted(completed), output
+    assert completed[-1] <= 200, output
     assert "No such file or directory" in output
     sums = re.findall(r"  (201 files, .* words)\n", output)
     assert len(sums) == 2, output
