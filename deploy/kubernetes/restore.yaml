@@ -1,6 +1,6 @@
 # A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum cdc1c8568574c0d5).
+# Generated from deploy/helm/tq by `make manifests` (checksum 30d90e0c4b5d9884).
 ---
 apiVersion: v1
 kind: Pod

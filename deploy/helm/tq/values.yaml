@@ -5,6 +5,7 @@ fullnameOverride: "" # replaces the release name everywhere; changing it later c
 
 image: tq # built from deploy/Dockerfile and pushed to your registry
 imagePullSecrets: []
+omitUserIds: false # leaves out runAsUser, runAsGroup and fsGroup, for a platform that assigns them
 
 broker:
   replicas: 3 # 3, 5 or 7. Run `tq cluster remove` before you lower it.

@@ -17,9 +17,11 @@
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
+  {{- if not .Values.omitUserIds }}
   runAsUser: 7379
   runAsGroup: 7379
   fsGroup: 7379
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets:

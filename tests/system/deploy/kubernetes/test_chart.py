@@ -170,3 +170,8 @@ def test_chart_works_as_a_dependency(is_enabled: bool, tmp_path: Path) -> None:
     text = subprocess.run(["helm", "template", "site", tmp_path], capture_output=True, text=True, check=True).stdout
     expected = list(render(EVERY_VALUE, "jobs").values()) if is_enabled else []
     assert list(filter(None, yaml.safe_load_all(text))) == expected
+
+
+def test_user_ids_can_be_left_to_the_platform() -> None:
+    text = yaml.safe_dump_all(render({**EVERY_VALUE, "omitUserIds": True}).values())
+    assert [name for name in ("runAsNonRoot", "runAsUser", "runAsGroup", "fsGroup") if name in text] == ["runAsNonRoot"]
