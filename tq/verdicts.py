@@ -31,7 +31,7 @@ class RetryAfter(Verdict):
 
     Args:
         seconds: The delay before the next attempt, which replaces the task's normal backoff. It takes the same
-            values as in ``Snooze``.
+            values as in ``Snooze``, but None or an empty string keeps the normal backoff.
         message: The error message to record for this attempt.
 
     Raises:
@@ -44,9 +44,13 @@ class RetryAfter(Verdict):
         ```
     """
 
+    _is_unspecified = False
+
     def __init__(self, seconds: float | str | None, message: str = "") -> None:
         self.seconds = _to_seconds("RetryAfter", seconds)
-        super().__init__(message or f"retry requested after {self.seconds:g} s")
+        self._is_unspecified = seconds is None or (isinstance(seconds, str) and not seconds.strip())
+        delay = "the task's backoff" if self._is_unspecified else f"{self.seconds:g} s"
+        super().__init__(message or f"retry requested after {delay}")
 
 
 @runtime_checkable
@@ -157,6 +161,11 @@ def deciding(error: BaseException) -> BaseException:
         if isinstance(part, Fatal):
             return part
     return parts[0] if len(parts) == 1 or all(isinstance(part, Verdict) for part in parts) else error
+
+
+def keeps_backoff(error: BaseException) -> bool:
+    """Return whether the error is a ``RetryAfter`` that was given no delay, either initially or through ``seconds``."""
+    return isinstance(error, RetryAfter) and error._is_unspecified and error.seconds == _UNSPECIFIED_DELAY_S
 
 
 def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:

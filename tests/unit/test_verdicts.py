@@ -11,6 +11,8 @@ from email.utils import format_datetime
 
 import pytest
 
+from tq import App, Retry, current
+from tq.testing import memory_broker
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict
 
 
@@ -27,6 +29,7 @@ def test_verdicts_keep_their_delay_and_message() -> None:
     [
         ("20", 20),
         ("3, 5", 5),
+        ("120,60", 120),
         (" 0.5 ", 0.5),
         (None, 1),
         ("", 1),
@@ -71,3 +74,21 @@ def test_except_exception_catches_verdicts_but_not_stopped() -> None:
     assert all(issubclass(verdict, Verdict) for verdict in (RetryAfter, Snooze, Fatal))
     assert issubclass(Verdict, Exception)
     assert not issubclass(Stopped, Exception)
+
+
+@pytest.mark.parametrize(("header", "delay_s"), [(None, 40), ("", 40), ("1", 1)])
+def test_retry_without_a_header_keeps_the_backoff(header: str | None, delay_s: float) -> None:
+    app = App()
+
+    @app.task(retry=Retry(backoff_base=40, jitter=0))
+    def call() -> None:
+        if current().attempt == 1:
+            raise Retry.after(header)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = call.submit()
+        broker.advance(delay_s - 0.5)
+        assert handle.status().state == "scheduled"
+        broker.advance(1)
+        assert handle.status().state == "completed"

@@ -8,7 +8,7 @@ import datetime
 def parse_retry_after(text: str) -> float:
     """Return the seconds that a number or an HTTP date asks to wait, which may be negative. Raises ValueError."""
     try:
-        return max(map(float, text.split(", ")))  # HTTP clients join repeated headers, as when a proxy adds its own.
+        return max(map(float, text.split(",")))  # HTTP clients join repeated headers, as when a proxy adds its own.
     except ValueError:
         from email.utils import parsedate_to_datetime  # This is slow to import, and dates are rare.
 

@@ -29,7 +29,7 @@ from tq.protocol.outcomes import (
     is_valid_content_type,
     replace_surrogates,
 )
-from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
+from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding, keeps_backoff
 from tq.worker.attempts.limit_requests import Uses
 
 # Outcome kinds that exist only inside the worker.
@@ -170,7 +170,7 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     after_ms: int | None = None
     is_permanent = isinstance(decisive, Fatal)
     give_up_reason: bool | str = "its handler raised Fatal" if type(decisive) is Fatal else ""
-    if isinstance(decisive, (Snooze, RetryAfter)):
+    if isinstance(decisive, (Snooze, RetryAfter)) and not keeps_backoff(decisive):
         after_ms = delay_ms_of(decisive)
         if after_ms is None:
             message = f"{message} ({INVALID_DELAY_MESSAGE})"
