@@ -9,7 +9,7 @@ from tq.model import rates
 from tq.util.units import UNIT_SECONDS
 
 T = TypeVar("T")
-_COUNT: Final = r"([0-9]{1,3}(?:,[0-9]{3})+|[0-9]+(?:_[0-9]+)*)"
+_COUNT: Final = r"([1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+(?:_[0-9]+)*)"
 _SPELLED: Final = re.compile(rf"{_COUNT} ?(?:/|per ) ?([1-9][0-9]{{0,8}})? ?([a-z]+)(?: burst {_COUNT})?")
 
 

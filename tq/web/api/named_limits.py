@@ -11,14 +11,14 @@ from tq.auth.permissions import Permission
 from tq.client.operations.named_limits import LimitInfo
 from tq.model.rates import SYNTAX_HINT
 from tq.web.api.operations import endpoint
-from tq.web.api.schemas import Integer, Nullable, Number, SingleLine, String
+from tq.web.api.schemas import Integer, Nullable, Number, RateString, SingleLine
 from tq.web.api.tasks import NAME
 from tq.web.request_context import RequestContext
 
 # A queue's rate counts tasks, but these values count units such as tokens, so they need more digits.
 _UNITS_PER_PERIOD: Final = "[1-9][0-9]{0,8}/([1-9][0-9]{0,8})?(ms|s|min|m|h|d)"
-_RATE: Final = String(3, 40, f"{_UNITS_PER_PERIOD}( burst [1-9][0-9]{{0,8}})?", SYNTAX_HINT)
-_QUOTA: Final = String(3, 40, _UNITS_PER_PERIOD, "a quota such as 1000/d or 50/h")
+_RATE: Final = RateString(3, 40, f"{_UNITS_PER_PERIOD}( burst [1-9][0-9]{{0,8}})?", SYNTAX_HINT)
+_QUOTA: Final = RateString(3, 40, _UNITS_PER_PERIOD, "a quota such as 1000/d or 50/h")
 
 LimitName = Annotated[str, NAME]
 Key = Annotated[str | None, Nullable(SingleLine())]

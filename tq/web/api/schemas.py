@@ -17,8 +17,10 @@ from typing import Any, Final, Protocol
 import attrs
 
 from tq import limits
+from tq.client.rate_spelling import normalize_rate
 from tq.client.validation import is_unicode
 from tq.errors import InvalidRequest
+from tq.model import rates
 from tq.model import task_options as options
 
 Schema = dict[str, Any]
@@ -73,6 +75,15 @@ class String:
 
     def parse(self, field: str, texts: Sequence[str]) -> str:
         return self.validate(field, get_single_value(field, texts))
+
+
+@attrs.frozen
+class RateString(String):
+    """A rate or quota in any spelling that Python accepts. The schema's pattern describes only the usual one."""
+
+    def validate(self, field: str, value: Any) -> str:
+        rate: str = normalize_rate(value)
+        return rate if rates.split(rate) else super().validate(field, value)
 
 
 @attrs.frozen

@@ -44,6 +44,7 @@ from tq.web.api.schemas import (
     Number,
     OneOf,
     ParameterGroup,
+    RateString,
     Record,
     SingleLine,
     String,
@@ -105,7 +106,7 @@ def encode_json(value: Any) -> bytes:
         raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
 
 
-RATE: Final = String(
+RATE: Final = RateString(
     3, 40, "[1-9][0-9]{0,5}/([1-9][0-9]{0,2})?(s|min|m|h|d)( burst [1-9][0-9]{0,5})?", "a rate such as 100/s or 1/10s"
 )
 RETRY: Final = Record(

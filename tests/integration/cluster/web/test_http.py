@@ -510,3 +510,18 @@ def test_worker_in_go_works(shared_sandbox: Sandbox, web: WebServer) -> None:
     process.start()
     id = web.submit("upper", "default", payload="why")
     assert web.request("GET", f"/tasks/{id}/result?wait=30").json == "WHY", process.tail()
+
+
+@pytest.mark.parametrize(
+    ("rate", "is_valid"),
+    [("1000/minute", True), ("1,000 per 2 hours", True), ("5/100ms", True), ("0/s", False), ("0,500/s", False)],
+    ids=["word", "phrase", "milliseconds", "zero", "decimal-comma"],
+)
+def test_rates_are_read_as_in_python(web: WebServer, queue: str, rate: str, is_valid: bool) -> None:
+    for method, path, body in (
+        ("POST", "/tasks", {"type": "t", "queue": queue, "rate_key": "r", "rate": rate}),
+        ("PUT", f"/queues/{queue}", {"rate": rate, "key_rate": rate}),
+        ("PUT", f"/limits/{queue}-rate", {"rate": rate}),
+        ("PUT", f"/limits/{queue}-quota", {"quota": rate}),
+    ):
+        assert web.request(method, path, body).status in ((200, 201, 202) if is_valid else (400,)), path
