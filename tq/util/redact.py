@@ -20,6 +20,8 @@ _LOGIN: Final = re.compile(
     rf"(tql_[0-9a-f]{{12}}_([0-9A-Za-z]{{12}})_[0-9]{{1,15}}_)[0-9a-f]{{{SECRET_PREFIX_CHARS_MIN},}}"
 )
 _IN_ADDRESS: Final = re.compile(r"(tqs?://)[^\s/@,;'\"]+@")
+_URL_PARAMETER: Final = re.compile(r"([?&][\w.%\[\]-]+=)[^\s&'\"]+")
+_URL_CREDENTIALS: Final = re.compile(r"(://)[^\s/]+@")
 _MASKED: Final = re.compile(rf"tq_([0-9A-Za-z]{{12}})_(?:{MASK}|\.\.\.)?")
 
 
@@ -31,6 +33,11 @@ def mask_secrets(text: str) -> str:
     # In each pattern, group 1 is the public prefix before the secret, which is kept.
     text = _LOGIN.sub(rf"\1{MASK}", _KEY.sub(rf"\1{MASK}", text))
     return _IN_ADDRESS.sub(rf"\1{MASK}@", text)
+
+
+def mask_urls(text: str) -> str:
+    """Return the text with the credentials and all query values of URLs masked, because any of them can be a secret."""
+    return _URL_CREDENTIALS.sub(rf"\1{MASK}@", _URL_PARAMETER.sub(rf"\1{MASK}", text))
 
 
 def find_key_id(text: str) -> str | None:

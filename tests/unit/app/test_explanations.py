@@ -82,6 +82,8 @@ def test_wait_for_a_slot_leads_to_the_task_that_holds_it():
     ("cause", "expected"),
     [
         (OSError("not\nready"), "OSError: not ready"),
+        (OSError("429 for 'https://me:pw@api/v1?key=abc&n=2'"), "OSError: 429 for 'https://…@api/v1?key=…&n=…'"),
+        (OSError("url: /v1?key=abc (timeout)"), "OSError: url: /v1?key=… (timeout)"),
         (OSError(ADMIN.text), f"OSError: {mask_secrets(ADMIN.text)}"),
         (None, None),
     ],
