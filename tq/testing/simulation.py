@@ -67,7 +67,8 @@ class Simulation:
         self._stack = ExitStack()  # Closes additional clients, and undoes the redirection of apps and logging.
         self._workers: list[Worker] = []
         lease_ms = round(lease * 1000)
-        leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=lease_ms // 2, session_ms=lease_ms)
+        heartbeat_ms = min(lease_ms // 2, limits.HOUR_MS)
+        leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=heartbeat_ms, session_ms=lease_ms)
         self._runtime = SimRuntime(seed, size, leases, round(self._start_time.timestamp() * 1000))
         if answers:
             self._runtime.actors.append(PromiseCompleter(self._runtime, answers))

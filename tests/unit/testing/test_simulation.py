@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
-from tq import App, Client, InvalidRequest, InvalidState, Retry, WaitTimeout, sleep, step
+from tq import App, Client, InvalidRequest, InvalidState, Retry, Snooze, WaitTimeout, sleep, step
 from tq.errors import ConfigError
 from tq.testing import cluster, memory_broker
 from tq.testing.simulation import START
@@ -241,3 +241,28 @@ def test_advance_suspends_waiting_def_tasks_instead_of_overshooting(wait: str) -
             assert (broker.now - start).total_seconds() == seconds
         broker.run_until_done()
         assert [(handle.status().state, handle.status().attempt) for handle in handles] == [("completed", 1)] * 6
+
+
+def test_longest_lease_works() -> None:
+    app = App()
+
+    @app.task
+    def answer() -> int:
+        return 42
+
+    with memory_broker(lease=24 * HOUR) as broker:
+        broker.run(app)
+        broker.advance(25 * HOUR)
+        assert answer.submit().result() == 42
+
+
+def test_too_many_snoozes_violate_no_guarantee() -> None:
+    app = App()
+
+    @app.task(retry=Retry(max_attempts=1))
+    def poll() -> None:
+        raise Snooze(1)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert broker.client.wait(poll.submit().id).state == "dead"

@@ -40,7 +40,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Iterator
 
-from tq.limits import FENCE_ORDINALS
+from tq.limits import FENCE_ORDINALS, SNOOZES_MAX
 from tq.sim.checkers.checkpoints import check_checkpoints
 from tq.sim.checkers.counts import check_counts
 from tq.sim.checkers.history_records import FinalState, Grant, History, Report, Submit
@@ -195,8 +195,10 @@ def _has_failed_attempt(task: TaskHistory, final: FinalState) -> bool:
 
     A worker reports a failure as "fail". The broker can also fail an attempt that delegates its result to another task
     ("follow") or waits for one ("wait"), if that task is not a valid target. Workers never report timeouts, so those
-    are read from the attempt history in the task's final state.
+    are read from the attempt history in the task's final state. A snooze beyond the limit is a failure too.
     """
+    if sum(report.outcome == "snooze" for report in task.reports) > SNOOZES_MAX:
+        return True
     return "timed_out" in final.outcomes or any(report.outcome in ("fail", "follow", "wait") for report in task.reports)
 
 
