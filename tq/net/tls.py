@@ -26,7 +26,7 @@ MISSING_ISSUER: Final = (
     f"{UNTRUSTED_CA}. If you already did, append the missing intermediate certificate to the broker's certificate file"
 )
 CERTIFICATE_PROBLEMS: Final = {
-    verify_codes.EXPIRED: "has expired. Issue a new one, or correct this machine's clock",
+    verify_codes.EXPIRED: "has expired, or its CA has. Issue a new one, or correct this machine's clock",
     verify_codes.NOT_YET_VALID: "is not valid yet. Check the clocks of this machine and of the machine that issued it",
     **dict.fromkeys(
         verify_codes.WRONG_HOST,

@@ -36,7 +36,8 @@ CLIENT_ALERTS: Final = {
         "client to the CA certificate"
     ),
     "CERTIFICATE_EXPIRED": (
-        "the client reports that this broker's certificate has expired. Issue a new one, or check the client's clock"
+        "the client reports that this broker's certificate or its CA has expired. Issue a new one, or check the "
+        "client's clock"
     ),
     "BAD_CERTIFICATE": (
         "the client rejected this broker's certificate. It must list the host name or address that clients connect to"
@@ -388,7 +389,7 @@ def _explain_error(files: CertificateFiles, error: ssl.SSLError, purpose_hint: s
     if not isinstance(error, ssl.SSLCertVerificationError):
         return error.reason or str(error)
     explanations = {
-        verify_codes.EXPIRED: "the certificate has expired. Issue a new one",
+        verify_codes.EXPIRED: "the certificate or its CA has expired. Issue a new one",
         verify_codes.NOT_YET_VALID: "the certificate is not valid yet. Check its dates and this machine's clock",
         verify_codes.WRONG_PURPOSE: purpose_hint,
         **dict.fromkeys(

@@ -154,14 +154,14 @@ async def open_stream(sock: socket.socket, tls: SSLContext | None, host: str | N
 HANDSHAKE_CLOSED = "the connection closed during the TLS handshake"
 TLS_MISMATCH = "only one of the two nodes uses TLS. Configure the [tls] section on both"
 CERTIFICATE_PROBLEMS = {
-    verify_codes.EXPIRED: "the peer's certificate has expired. Issue a new one",
+    verify_codes.EXPIRED: "the peer's certificate or its CA has expired. Issue a new one",
     verify_codes.NOT_YET_VALID: "the peer's certificate is not valid yet. Check the clocks of both machines",
     verify_codes.WRONG_PURPOSE: "the peer's certificate does not allow both server and client authentication",
 }
 TLS_ERROR_MESSAGES = {
     "CERTIFICATE_VERIFY_FAILED": "the peer's certificate is not signed by a CA in this node's tls.ca_file",
     "ALERT_UNKNOWN_CA": "this node's certificate is not signed by a CA in the peer's tls.ca_file",
-    "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate has expired. Issue a new one",
+    "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate or its CA has expired. Issue a new one",
     "ALERT_UNSUPPORTED_CERTIFICATE": "the peer reports that this node's certificate does not allow both server and client authentication",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "WRONG_VERSION_NUMBER": TLS_MISMATCH,
