@@ -78,14 +78,16 @@ def drain(
 ) -> None:
     """Shut down a worker gracefully.
 
-    The worker is notified within seconds. It then stops taking new tasks, finishes its running tasks and exits.
+    The worker is notified with its next heartbeat. It then stops taking new tasks, finishes its running tasks and
+    exits. If several workers have this name, all of them shut down.
 
     Example: tq workers drain web-2-4711-ab12
     """
     with connect(context, common) as client:
         sessions = client.drain_worker(name)
     if common.output is Format.TABLE:
-        echo_line(f"worker {name} is shutting down. It exits when its running tasks have finished")
+        subject = f"worker {name}" if len(sessions) == 1 else f"each of the {len(sessions)} workers named {name}"
+        echo_line(f"{subject} is shutting down. It exits when its running tasks have finished")
     else:
         render.print_document({"name": name, "sessions": sessions}, common.output)
 

@@ -52,3 +52,7 @@ def test_drain_requests_a_shutdown():
     result = run(client, "workers", "drain", "web-1")
     assert (result.exit_code, "web-1 is shutting down" in result.stdout) == (0, True)
     assert client.requests == [("drain_worker", ("web-1",), {})]
+
+
+def test_drain_reports_that_a_name_is_shared():
+    assert "2 workers" in run(FakeClient(drain_worker=["ab" * 16, "cd" * 16]), "workers", "drain", "web").stdout
