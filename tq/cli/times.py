@@ -10,10 +10,11 @@ import typer
 
 from tq.cli.console import print_message
 from tq.util.time_format import format_age, format_duration, format_timestamp
-from tq.util.units import parse_seconds
+from tq.util.units import describe_ambiguity, parse_seconds
 
 __all__ = [
     "add_time_zone",
+    "clarify_minutes",
     "format_age",
     "format_duration",
     "format_time_of_day",
@@ -31,8 +32,7 @@ EPOCH_MS_MAX: Final = 1e14
 DURATION_HINT: Final = 'Use a number of seconds, or a value such as "90s", "10m", "1h30m" or "2d"'
 PAST_HINT: Final = 'Use a duration before now, such as "10m" or "2h", or a timestamp such as "2026-11-26T10:00:00Z"'
 FUTURE_HINT: Final = 'Use a duration from now, such as "10m", or a timestamp such as "2026-11-26T10:00:00Z"'
-_MONTHS: Final = re.compile(r"\d\s*M(?![A-Za-z])")
-"""A capital M, which means minutes here but months in some other programs."""
+_RELATIVE_WORDS: Final = re.compile(r"^\s*in\s+|\s+ago\s*$")
 _COMPACT_DATE: Final = re.compile(r"20\d{6}")
 """A date such as ``20261126``, which must not be read as a number of seconds."""
 
@@ -44,11 +44,17 @@ def parse_duration(option: str, text: str | None) -> float | None:
     seconds = parse_seconds(text)
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a duration. {DURATION_HINT}", param_hint=option)
-    if _MONTHS.search(text):
-        print_message(
-            f"{option} {text} means {format_duration(seconds)}, because M stands for minutes. For a month, use 30d"
-        )
+    clarify_minutes(option, text)
     return seconds
+
+
+def clarify_minutes(option: str, text: str) -> str:
+    """Convert a duration with a capital M to lower case, and warn the user. Return other text unchanged."""
+    warning = describe_ambiguity(_RELATIVE_WORDS.sub("", text))
+    if warning is None:
+        return text
+    print_message(f"{option} {warning}")
+    return text.lower()
 
 
 def parse_past_time(option: str, text: str | None, now: float) -> float | None:
@@ -80,6 +86,7 @@ def _parse_time(option: str, text: str, duration_text: str, now: float, hint: st
     number = None if _COMPACT_DATE.fullmatch(text.strip()) else parse_seconds(duration_text)
     # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
+        clarify_minutes(option, text)
         return now - number if is_past else now + number
     # A larger number is a Unix timestamp, and its size shows whether it is in seconds or milliseconds.
     if number is not None and number < EPOCH_MS_MAX:

@@ -19,7 +19,7 @@ from tq.errors import ConfigError
 from tq.util import user_files
 from tq.util.confusables import find_confusable
 from tq.util.suggest import find_closest
-from tq.util.units import parse_bytes, parse_seconds
+from tq.util.units import describe_ambiguity, parse_bytes, parse_seconds
 
 PATH_SETTINGS = {
     "auth.admin_key_file", "node.data_dir", "cluster.secret_file", "tls.ca_file", "tls.cert_file", "tls.key_file", "tls.client_cert_file",
@@ -37,10 +37,12 @@ class LoadedConfig:
 
     Attributes:
         origins: Maps a setting such as ``"node.listen"`` to ``"file"``, ``"flag"``, ``"default"`` or a variable's name.
+        warnings: Describes the valid values that may not mean what their author intended.
     """
 
     config: Config
     origins: dict[str, str]
+    warnings: tuple[str, ...] = ()
 
 
 def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> LoadedConfig:
@@ -79,7 +81,14 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
     if config is None:
         location = f" in {path}" if path else ""
         raise ConfigError(f"invalid configuration{location}:\n  " + "\n  ".join(problems))
-    return LoadedConfig(_resolve_paths(path, config, origins), origins)
+    return LoadedConfig(_resolve_paths(path, config, origins), origins, tuple(_describe_ambiguous_durations(tree)))
+
+
+def _describe_ambiguous_durations(tree: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    for section, values in tree.items():
+        for name, value in values.items():
+            if name.endswith("_ms") and isinstance(value, str) and (warning := describe_ambiguity(value)):
+                yield f"{section}.{name} = {warning}"
 
 
 def _resolve_paths(file: Path | None, config: Config, origins: Mapping[str, str]) -> Config:

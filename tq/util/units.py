@@ -6,6 +6,8 @@ import math
 import re
 from typing import Final
 
+from tq.util.time_format import format_duration
+
 UNIT_SPELLINGS: Final = {
     ("w", "week", "weeks"): 604_800.0,
     ("d", "day", "days"): 86_400.0,
@@ -18,6 +20,7 @@ UNIT_SECONDS: Final = {word: size for spellings, size in UNIT_SPELLINGS.items() 
 _PART: Final = re.compile(r"(\d+(?:[.,]\d+)?)\s*([a-z]+)[\s,]*", re.ASCII)
 _THOUSANDS: Final = re.compile(r"\d,\d{3}(?!\d)")
 """A comma that could be either a decimal point or a thousands separator. It is rejected as ambiguous."""
+_CAPITAL_M: Final = re.compile(r"\d\s*M(?![A-Za-z])")
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d{1,9})?)\s*(?:b|([kmgt])(b|ib?))", re.ASCII)
 
 
@@ -37,6 +40,13 @@ def parse_seconds(text: str) -> float | None:
             return None
         value = sum(float(number.replace(",", ".")) * UNIT_SECONDS[unit] for number, unit in parts)
     return value if math.isfinite(value) and value >= 0 else None
+
+
+def describe_ambiguity(text: str) -> str | None:
+    """Return a warning if a valid duration has a capital M, which means months in some other programs."""
+    if not _CAPITAL_M.search(text) or (seconds := parse_seconds(text)) is None:
+        return None
+    return f"{text.strip()} means {format_duration(seconds)}, because M stands for minutes. For a month, use 30d"
 
 
 def parse_bytes(text: str) -> int | None:

@@ -81,7 +81,7 @@ def run(
     loaded = load(config, os.environ, flags)
     if loaded.config.log.format == "json":  # The file may be what selects JSON. Switching twice is harmless.
         log_setup.redirect_output_to_json()
-    for text in describe_ignored_variables(os.environ):
+    for text in (*loaded.warnings, *describe_ignored_variables(os.environ)):
         print_message(text)
     with permanent_imports():
         from tq.broker.run import main

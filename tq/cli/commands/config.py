@@ -338,8 +338,9 @@ def check(config: ConfigFile = None, output: Output = Format.TABLE) -> None:
     """
     from tq.config import describe_ignored_variables, load
 
-    check_broker_files(load(config, os.environ).config)
-    for text in describe_ignored_variables(os.environ):
+    loaded = load(config, os.environ)
+    check_broker_files(loaded.config)
+    for text in (*loaded.warnings, *describe_ignored_variables(os.environ)):
         print_message(text)
     if output is Format.TABLE:
         echo("the configuration is valid")
@@ -382,6 +383,8 @@ def show_all(
     from tq.config import as_tree, describe_setting, load
 
     loaded = load(config, os.environ)
+    for text in loaded.warnings:
+        print_message(text)
     rows = [
         {
             "key": f"{section}.{name}",

@@ -136,13 +136,15 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 
     warnings: list[str] = []
     try:
-        settings = load(file, os.environ).config
+        loaded = load(file, os.environ)
+        settings = loaded.config
         check_broker_files(settings, warnings.append)
     except ConfigError as error:
         return None, [_build_finding(None, "configuration", error.message, is_problem=True)]
     node = settings.node.id
     rows = [_build_finding(node, "configuration", "valid")]
     rows += [_build_finding(node, "configuration", text, is_problem=True) for text in warnings]
+    rows += [_build_finding(node, "configuration", text, state_otherwise="note") for text in loaded.warnings]
     for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep, as_owner=as_owner):
         # Skip a finding that was already added above as a configuration warning.
         if finding.text in warnings:

@@ -205,17 +205,17 @@ class FilterOptions:
         }
         return {name: value for name, value in values.items() if value is not None}
 
-    def with_time_zones(self) -> FilterOptions:
-        """Return a copy of the filter in which every timestamp without a time zone has the local UTC offset.
+    def with_explicit_times(self) -> FilterOptions:
+        """Return a copy of the filter in which timestamps have a time zone, and durations have no capital M.
 
-        Parsing a timestamp without a zone prints a notice. ``--watch`` parses the filter on every refresh, so adding
-        the offset in advance keeps the notice from repeating.
+        Parsing either ambiguous form prints a notice, which ``--watch`` would otherwise repeat on every refresh.
         """
-        time_options = {name: getattr(self, name) for name in TIME_FIELDS if getattr(self, name) is not None}
-        zoned: dict[str, Any] = {
-            name: times.add_time_zone(_format_flag(name), text) for name, text in time_options.items()
+        explicit: dict[str, Any] = {
+            name: times.add_time_zone(_format_flag(name), times.clarify_minutes(_format_flag(name), text))
+            for name in TIME_FIELDS
+            if (text := getattr(self, name)) is not None
         }
-        return attrs.evolve(self, **zoned)
+        return attrs.evolve(self, **explicit)
 
     @property
     def is_empty(self) -> bool:
@@ -249,7 +249,7 @@ def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
     @functools.wraps(command)
     def run(**values: Any) -> T:
         task_filter = FilterOptions(**{option.name: values.pop(option.name) for option in options})
-        return command(task_filter=task_filter.with_time_zones(), **values)
+        return command(task_filter=task_filter.with_explicit_times(), **values)
 
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return run
