@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -118,8 +119,7 @@ def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) 
         def quit_() -> None:
             assert started.acquire(timeout=20)
             stop()
-            threading.Event().wait(0.05)  # Two simultaneous signals would be merged.
-            stop()
+            os.kill(os.getpid(), signal.SIGINT)
 
         assert Worker(broker, handlers).run(quit_) == 130
         while client.get(id).state == "running":

@@ -16,12 +16,14 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
+from tq.system import Clock, RealClock
 from tq.worker.lifecycle.time_limit import ACTION_TIMEOUT_S, run_with_time_limit
 from tq.worker.lifecycle.watchdog import user_code_location
 from tq.worker.logger import get_log
 from tq.worker.process_state import telemetry
 from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
+FORWARDING_MS_MAX: Final = 1_000
 TIMER_SIGNALS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
 
 
@@ -33,10 +35,12 @@ class ShutdownSignals:
     ``is_overridden`` detects that from any thread, and ``reinstall`` undoes it.
     """
 
-    def __init__(self, drain: Callable[[], None], quit: Callable[[], None]) -> None:
+    def __init__(self, drain: Callable[[], None], quit: Callable[[], None], clock: Clock | None = None) -> None:
         self._drain = drain
         self._quit = quit
+        self._clock = clock or RealClock()
         self._count = 0
+        self._terminated_ms: int | None = None  # When the first SIGTERM arrived.
         self._previous_handlers: list[tuple[int, Any]] = []
 
     def __enter__(self) -> Self:
@@ -65,6 +69,12 @@ class ShutdownSignals:
         """Start a graceful shutdown on the first signal, and stop immediately on a later one."""
         if number == signal.SIGHUP and self._count:
             return  # Both the kernel and the shell send SIGHUP when a terminal closes, so a repeat is not urgent.
+        if number == signal.SIGTERM:
+            now_ms = self._clock.monotonic_ms()
+            if self._terminated_ms is None:
+                self._terminated_ms = now_ms
+            elif now_ms - self._terminated_ms < FORWARDING_MS_MAX:
+                return  # A supervisor has signalled every process, and a launcher such as `uv run` has forwarded its copy.
         self._count += 1
         if self._count == 1:
             self._drain()

@@ -9,11 +9,12 @@ import threading
 
 import pytest
 
+from tests.unit.worker.rig import CoreRig
 from tq.worker.lifecycle import signals
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 
 
-@pytest.mark.parametrize("numbers", [(signal.SIGTERM, signal.SIGTERM), (signal.SIGINT, signal.SIGTERM)])
+@pytest.mark.parametrize("numbers", [(signal.SIGINT, signal.SIGINT), (signal.SIGINT, signal.SIGTERM)])
 def test_first_signal_drains_and_later_ones_quit(numbers: tuple[signal.Signals, ...]) -> None:
     calls: list[str] = []
     former = signal.getsignal(signal.SIGTERM)
@@ -23,6 +24,17 @@ def test_first_signal_drains_and_later_ones_quit(numbers: tuple[signal.Signals, 
         os.kill(os.getpid(), signal.SIGINT)
     assert calls == ["drain", "quit", "quit"]
     assert signal.getsignal(signal.SIGTERM) is former
+
+
+@pytest.mark.parametrize(("gap_ms", "expected"), [(999, ["drain"]), (1_000, ["drain", "quit"])])
+def test_forwarded_sigterm_is_not_a_second_signal(gap_ms: int, expected: list[str]) -> None:
+    calls: list[str] = []
+    rig = CoreRig()
+    with ShutdownSignals(lambda: calls.append("drain"), lambda: calls.append("quit"), rig.clock):
+        signal.raise_signal(signal.SIGTERM)
+        rig.advance(gap_ms)
+        signal.raise_signal(signal.SIGTERM)
+    assert calls == expected
 
 
 def test_repeated_sighup_only_drains(monkeypatch: pytest.MonkeyPatch) -> None:
