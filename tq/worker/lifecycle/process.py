@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 from tq.worker.lifecycle import init_process, reload
 from tq.worker.lifecycle.inheritance import keep_through_exec
+from tq.worker.lifecycle.interpreter import original_command, original_environ
 from tq.worker.lifecycle.roster import Roster, Status
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.time_limit import run_with_time_limit
@@ -25,7 +26,8 @@ def become_init_if_needed() -> None:
     """As PID 1, replace this program with an init program that runs the same command line."""
     if os.getpid() == 1:
         _flush_output()
-        os.execv(sys.executable, [sys.executable, "-P", "-S", init_process.__file__, *reload.original_command()])
+        command = [sys.executable, "-P", "-S", init_process.__file__, *original_command()]
+        os.execve(sys.executable, command, original_environ(os.environ))
 
 
 class WorkerProcess:

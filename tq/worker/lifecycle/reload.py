@@ -23,6 +23,7 @@ from typing import Final, NoReturn
 from tq.errors import ConfigError, ResourceFailed, TqError
 from tq.system import RealClock
 from tq.worker.lifecycle.import_errors import skip_loader_frames
+from tq.worker.lifecycle.interpreter import original_command, original_environ
 from tq.worker.logger import get_log
 
 POLL_S: Final = 0.5
@@ -202,14 +203,10 @@ HAS_REGISTERED_VARIABLE: Final = "TQ_WORKER_LET_IN"
 """The environment variable that tells a restarted worker that the brokers accepted it before the restart."""
 
 
-def original_command() -> list[str]:
-    return [sys.executable, *sys.orig_argv[1:]]
-
-
 def restart_process(directory: str, environ: dict[str, str]) -> NoReturn:
     """Replace this process with a new run of its original command line, in its original directory.
 
     A signal that arrives meanwhile has its default effect, which is safe because no task has been claimed yet.
     """
     os.chdir(directory)
-    os.execve(sys.executable, original_command(), environ)
+    os.execve(sys.executable, original_command(), original_environ(environ))

@@ -24,7 +24,8 @@ from typing import Final, Self
 
 from tq import portability
 from tq.worker.lifecycle.inheritance import Descriptor
-from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, original_command
+from tq.worker.lifecycle.interpreter import original_command, original_environ
+from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 from tq.worker.process_state.restore import ProcessState
@@ -151,13 +152,14 @@ class Roster:
         row, initial = list(self._statuses).index(Status.ABSENT), self._initial_state
         shared = [descriptor for descriptor in (self._file, self.listener) if descriptor is not None]
         variables = {descriptor.variable: descriptor.identity for descriptor in shared}
+        variables |= {ROW_VARIABLE: str(row), HAS_REGISTERED_VARIABLE: "1"}
         self._statuses[row] = Status.STARTING
         try:
             process = subprocess.Popen(
                 original_command(),
                 stdin=subprocess.DEVNULL,
                 cwd=initial.directory,
-                env={**initial.environ, **variables, ROW_VARIABLE: str(row), HAS_REGISTERED_VARIABLE: "1"},
+                env=original_environ(initial.environ) | variables,
                 umask=initial.umask,
                 pass_fds=[descriptor.number for descriptor in shared],
                 process_group=0,  # A restart of the original ends the subprocesses in its own group.
