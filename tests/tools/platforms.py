@@ -23,7 +23,7 @@ UNIX_ONLY = [
     "tq/devserver/*",
     "tq/system/disk.py",
     "tq/worker/executors/child.py", "tq/worker/executors/forked_process.py", "tq/worker/executors/processes.py",
-    "tq/worker/executors/process_group.py", "tq/worker/executors/shared_log_buffer.py", "tq/worker/lifecycle/init_process.py", "tq/worker/lifecycle/roster.py", "tq/worker/lifecycle/signals.py", "tq/worker/lifecycle/subprocess_guard.py", "tq/worker/lifecycle/sweeper.py",
+    "tq/worker/executors/process_group.py", "tq/worker/executors/shared_log_buffer.py", "tq/worker/lifecycle/init_process.py", "tq/worker/lifecycle/roster.py", "tq/worker/lifecycle/signals.py", "tq/worker/lifecycle/subprocess_guard.py", "tq/worker/lifecycle/shutdown.py", "tq/worker/lifecycle/sweeper.py",
     "tq/worker/process_state/*",  # applications import forks.py, but only workers install its hooks
     "tq/worker/metrics/*", "tq/worker/run.py", "tq/worker/worker.py",
 ]  # fmt: skip

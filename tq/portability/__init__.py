@@ -35,6 +35,8 @@ from tq.portability.processes import (
     kill_session,
     kill_when_parent_dies,
     leave_terminal,
+    process_clock_s,
+    process_start_s,
     read_proc_fields,
     usable_cpu_count,
 )
@@ -90,6 +92,8 @@ __all__ = [
     "open_private_file",
     "prepare_to_rename_or_remove",
     "private_socket_address",
+    "process_clock_s",
+    "process_start_s",
     "raise_open_file_limit",
     "read_proc_fields",
     "reload_time_zone",

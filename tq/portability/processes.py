@@ -6,6 +6,7 @@ import mmap
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -20,6 +21,7 @@ if sys.platform != "win32":
 HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = () if IS_WINDOWS else (vars(signal)["SIGHUP"],)
 """The signal that a process receives when its terminal closes. Windows has none."""
 PR_SET_PDEATHSIG: Final = 1
+STAT_START_TIME: Final = 19  # The index among the fields that follow the name in /proc/PID/stat.
 
 
 def call_in_forked_child(function: Callable[[], object]) -> None:
@@ -95,6 +97,26 @@ def has_child_exited(pid: int) -> bool:
             return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
         except psutil.NoSuchProcess:
             return True
+
+
+def process_clock_s() -> float:
+    """Return the current time on the clock of ``process_start_s``."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    else:
+        return time.time()  # noqa: TID251 - only the system's clock is comparable with its process table
+
+
+def process_start_s(pid: int) -> float:
+    """Return when a process started, rounded up to a clock tick. Raises OSError or ``psutil.Error`` if it is gone."""
+    if sys.platform == "linux":  # psutil adds the boot time, which Linux rounds down to a second.
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+        return (int(fields[STAT_START_TIME]) + 1) / os.sysconf("SC_CLK_TCK")
+    else:
+        import psutil
+
+        return psutil.Process(pid).create_time()
 
 
 def usable_cpu_count() -> int:

@@ -44,7 +44,7 @@ class Context(AttemptState):
     """Information about the running task and its current attempt, with methods for progress and checkpoints.
 
     Get it with ``current()``. Middleware and low-level handlers receive it as an argument. The worker sets
-    ``cancelled`` and ``lost`` while the task is running, and you can read them from any thread.
+    ``cancelled``, ``draining`` and ``lost`` while the task is running, and you can read them from any thread.
 
     Attributes:
         type: The task type, which is the name that the function was registered under.
@@ -61,6 +61,8 @@ class Context(AttemptState):
             the workflow has finished, so the workflow must not use the same key.
         cancelled: Whether the function should stop, because the task was cancelled, timed out or lost its lease, or
             because the worker is exiting.
+        draining: Whether the worker is shutting down, and will interrupt this attempt when ``--drain`` has elapsed. A
+            long task can save a checkpoint and raise ``Snooze(0)`` to continue on another worker.
         lost: Whether this attempt has lost its lease. Another worker may be running the task, and the broker will
             reject this attempt's outcome.
         checkpoint_data: The data that this or an earlier attempt last saved with ``checkpoint``, or None.

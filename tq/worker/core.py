@@ -11,8 +11,9 @@ Sessions:
   has had one was configured correctly, and an operator is likely to fix the broker's certificate, the API key or its
   permissions. That worker keeps retrying, and keeps its running tasks.
 - After SESSION_LOST, all leases are gone. Every handler is stopped, and a session with a new ID is opened.
-- A draining worker sends no claims, and immediately releases prefetched tasks and late grants. When nothing is left or
-  the time is up, it closes the session, which releases the remaining tasks without counting an attempt.
+- A draining worker sends no claims, and immediately releases prefetched tasks and late grants. When the time is up, it
+  interrupts the remaining handlers and lets them clean up. It then closes the session, which releases their tasks
+  without counting an attempt.
 
 Moves:
 - A worker moves from a follower to the leader in place of sending its next claim, so no claim is in flight. A claim
@@ -77,6 +78,7 @@ OPTIONAL_QUEUES_EVENT: Final = "registering without queues that the API key does
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
+CLEANUP_MS: Final = 1_500  # After the drain. With `--drain 8s`, tasks must be returned within Docker's ten seconds.
 CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 
 # Log events that the driver writes as warnings.
@@ -98,6 +100,7 @@ class WorkerState(enum.Enum):
 
     RUNNING = "running"
     DRAINING = "draining"
+    CLEANING_UP = "cleaning up"  # Waiting for the handlers that were interrupted after the drain.
     CLOSING = "closing"  # Waiting for the reply to DEREGISTER_WORKER.
     STOPPED = "over"
 
@@ -162,7 +165,8 @@ class WorkerCore:
         )
         self.on_finished: Callable[[RunningAttempt, AttemptOutcome], None] = self.attempts.on_finished
         self._deregister_rid: int | None = None
-        self._drain_until_ms = 0
+        self._drain_until_ms = 0  # The end of the current phase of a shutdown.
+        self.is_ending_subprocesses = False  # Whether the cleanup must also wait for the tasks' subprocesses.
         # The latest time at which ``step`` should next be called.
         self._expected_step_ms = clock.monotonic_ms() + FOREVER_MS
 
@@ -292,6 +296,8 @@ class WorkerCore:
             self.attempts.fire_timers(now_ms)
         if self.state is WorkerState.DRAINING:
             self._continue_drain(now_ms)
+        elif self.state is WorkerState.CLEANING_UP:
+            self._continue_cleanup(now_ms)
         elif self.state is WorkerState.CLOSING and now_ms >= self._drain_until_ms:
             self._log_event("could not close the session", {"unreported": self.stats().unreported})
             self._set_stopped()
@@ -351,7 +357,7 @@ class WorkerCore:
         attempts_ms = self.attempts.wake_ms
         if attempts_ms is not None:
             due_times_ms.append(attempts_ms)
-        if self.state is WorkerState.DRAINING or self.state is WorkerState.CLOSING:
+        if self.state is not WorkerState.RUNNING and self.state is not WorkerState.STOPPED:
             due_times_ms.append(self._drain_until_ms)
         if self._is_connected and not self._is_disconnect_requested:
             now_ms = self._clock.monotonic_ms()
@@ -526,6 +532,7 @@ class WorkerCore:
         # Suspend waiting durable tasks immediately, so that they do not delay the shutdown.
         self.side_channel.suspend_after_ms = 0
         self.attempts.release_prefetched(now_ms)
+        self.attempts.announce_drain()
         self._drain_until_ms = now_ms + self.settings.drain_ms
         self._log_event("worker draining", {"running": len(self.attempts.running), "drain_ms": self.settings.drain_ms})
 
@@ -537,17 +544,26 @@ class WorkerCore:
     def _continue_drain(self, now_ms: int) -> None:
         """Advance a graceful shutdown: close the session once all outcomes are acknowledged, or when the time is up."""
         if now_ms >= self._drain_until_ms:
-            self._on_drain_timeout()
+            self._start_cleanup(now_ms)
         elif not self.attempts.running and not len(self._reports) and not self.side_channel.values.is_in_use:
             self._close_session()
 
-    def _on_drain_timeout(self) -> None:
-        """End a graceful shutdown whose time is up: stop the handlers, and close the session to release their tasks."""
+    def _start_cleanup(self, now_ms: int) -> None:
+        """Interrupt the handlers that have outlasted the drain."""
         # A task is unfinished if its handler is still running, or if the broker has not acknowledged its outcome.
-        count = self.attempts.stop_all() + len(self._reports)
+        count = len(self.attempts.running) + len(self._reports)
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
-        self._close_session()
+        self.state, self._drain_until_ms = WorkerState.CLEANING_UP, now_ms + CLEANUP_MS
+        self.side_channel.accepts_steps = False
+        self.attempts.stop_all()
+        self._continue_cleanup(now_ms)
+
+    def _continue_cleanup(self, now_ms: int) -> None:
+        """Return the interrupted tasks once their handlers and subprocesses have ended, or when the time is up."""
+        if now_ms >= self._drain_until_ms or not (self.attempts.list_active() or self.is_ending_subprocesses):
+            self.attempts.to_kill.extend(self.attempts.running.values())
+            self._close_session()
 
     def _close_session(self) -> None:
         """Start deregistering from the broker, with a time limit. Without a session, stop immediately."""

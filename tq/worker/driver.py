@@ -76,7 +76,9 @@ class WorkerDriver:
         """
         self.executors: Mapping[str, Executor] = {}
         self.on_session: Callable[[], None] = lambda: None  # Called when the session needs a heartbeat immediately.
+        self.on_state_changed: Callable[[], None] = lambda: None  # Called before the new state's messages are sent.
         self._core = core
+        self._state = core.state  # The core's state at the last tick.
         self._access = access
         # Chooses the next broker. `access.pin` remembers the first cluster reached, so that the worker stays with it.
         self._addresses = AddressRotation(access.addresses, access.pin)
@@ -219,6 +221,9 @@ class WorkerDriver:
             # Start the tasks before sending the messages. Callers are waiting for these tasks, whereas nobody is
             # waiting for the request that claims further tasks.
             self._start_attempts()
+        if core.state is not self._state:
+            self._state = core.state
+            self.on_state_changed()
         if outgoing and self._connection is not None:
             for message, error in self._connection.send(outgoing):
                 core.on_request_failed(message.rid, error)  # type: ignore[attr-defined]  # Every request has a rid.

@@ -34,6 +34,7 @@ from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.log import configure_logging, warn_missing_capability
 from tq.worker.logger import get_log, pinned_logger
+from tq.worker.process_state.fatal_signals import print_stack_on_crash
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.image_volume import warn_about_code_in_volume
 from tq.worker.process_state.usage import child_pids, versions
@@ -61,6 +62,7 @@ class WorkerOptions:
         prefetch_max: The maximum number of prefetched tasks.
         metrics_address: The ``HOST:PORT`` on which to serve Prometheus metrics, or None.
         blocked_ms_max: Restart when an event loop has been blocked for this long. 0 disables that.
+        allows_replacement: Whether a second process may load the app while tasks delay a restart.
     """
 
     module: str
@@ -79,6 +81,7 @@ class WorkerOptions:
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     metrics_address: str | None = None
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT
+    allows_replacement: bool = True
 
     @property
     def overrides(self) -> ConnectionOverrides:
@@ -99,6 +102,7 @@ def main(options: WorkerOptions) -> int:
     if options.queues == []:
         raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
     become_init_if_needed()
+    print_stack_on_crash()
     configure_logging(options.log_level, options.log_format, _duplicate_stderr())
     revision.begin()  # Start looking up tq's source revision in the background, because heartbeats report it.
     process = WorkerProcess(options.drain_seconds)
@@ -212,6 +216,7 @@ def run_once(
         manifest=manifest_of(loaded.app),
         prefetch_max=options.prefetch_max,
         blocked_ms_max=options.blocked_ms_max,
+        allows_replacement=options.allows_replacement,
         # A worker that restarts itself sets this variable if the brokers had already accepted it.
         has_registered_before=os.environ.pop(reload.HAS_REGISTERED_VARIABLE, "") != "",
     )

@@ -30,3 +30,4 @@ class WorkerSettings:
     optional_queues: tuple[str, ...] = ()  # Also served, unless the API key does not allow them.
     # Whether a running handler may finish after a cancellation with this grace period in milliseconds.
     lets_finish: Callable[[int], bool] = lambda _grace_ms: False
+    allows_replacement: bool = True  # Whether a second process may load the app while tasks delay a restart.

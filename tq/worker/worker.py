@@ -52,6 +52,7 @@ from tq.worker.lifecycle.process import EXIT_INTERRUPTED, EXIT_OK, RESTART
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
 from tq.worker.lifecycle.restarts import Restarts
 from tq.worker.lifecycle.roster import Roster
+from tq.worker.lifecycle.shutdown import Shutdown
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.time_limit import run_with_time_limit
@@ -143,7 +144,7 @@ class Worker:
         self._signals = ShutdownSignals(self.shut_down, self._on_second_signal)
         self._process_state = WorkerProcessState()
         self._roster = roster or Roster()
-        self._guard = guard
+        self._guard = guard or SubprocessGuard()
 
     @property
     def _fork_server(self) -> ForkServer | None:
@@ -460,8 +461,6 @@ class Worker:
         core.on_heartbeats_unavailable()  # The heartbeats have their own connection, which the broker may reject.
         self._watchdog.is_serving = True
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
-        if self._metrics is not None:
-            self._metrics.start(WorkerHealth(core, self._watchdog), handlers.types, self._loaded.app)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
         # The side channel carries requests from running handlers, such as checkpoints, and must wake the driver from
         # any thread.
@@ -472,6 +471,9 @@ class Worker:
         plan = self._resource_plan
         has_async_code = bool(plan.trio or plan.asyncio) or any(handler.is_async for handler in handlers)
         restarts = self._restarts = Restarts(self, core, self._roster, clock, call_soon, has_async_code=has_async_code)
+        if self._metrics is not None:
+            health = WorkerHealth(core, self._watchdog, lambda: restarts.is_out_of_memory)
+            self._metrics.start(health, handlers.types, self._loaded.app)
         # With recycling, attempts that finish in this process count toward the limit at which the worker restarts.
         budget = RecyclingBudget(self._recycling, random)
         on_finished = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
@@ -502,6 +504,8 @@ class Worker:
             if asyncio_executor is not None:
                 executors["asyncio"] = asyncio_executor
             driver.executors = executors
+            shutdown = Shutdown(core, processes, self._guard, clock, nursery, driver.wake)
+            driver.on_state_changed = shutdown.on_state_changed
             if self._fork_server is not None:
                 # Forked children are ready immediately, so start all of them before claiming tasks.
                 failure = await processes.prestart(self._settings.concurrency)
@@ -622,7 +626,9 @@ def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
     session, registration = core.session, core.registration
     if session is None or registration is None:
         return None
-    running_types = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
+    handlers = [attempt.handler for attempt in list(core.attempts.running.values())]
+    # These are the suspects for a late heartbeat. A child process cannot hold this process's GIL.
+    running_types = sorted({handler.type for handler in handlers if handler.executor != "process"})
     running_steps = [
         (attempt.fence, *step) for attempt in list(core.attempts.running.values()) for step in attempt.running_steps()
     ]

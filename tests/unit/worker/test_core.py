@@ -674,23 +674,6 @@ def test_session_lost_on_the_claim_completes_the_shutdown() -> None:
     assert "session lost" not in rig.events()
 
 
-def test_drain_timeout_stops_handlers_and_closes_the_session() -> None:
-    rig = CoreRig(drain_ms=5_000)
-    thread, process, coroutine = rig.reply_with_grants(
-        rig.open(), create_grant(1), create_grant(2, "p"), create_grant(3, "c")
-    )
-    rig.core.drain()
-    rig.advance(4_999)
-    assert rig.stopped == []
-    out = rig.advance(1)
-    assert rig.stopped == [thread, process, coroutine]
-    assert process in rig.killed
-    out += rig.step()
-    bye = only_message(out, m.DeregisterWorker)
-    rig.core.on_message(m.DeregisterReply(bye.rid, 9))
-    assert rig.core.state is WorkerState.STOPPED
-
-
 def test_unanswered_deregistration_times_out() -> None:
     rig = CoreRig()
     rig.open()

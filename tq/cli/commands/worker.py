@@ -85,6 +85,12 @@ def run(
             "restart.",
         ),
     ] = times.format_duration(limits.WORKER_BLOCKED_MS_DEFAULT / 1000),
+    no_replacement: Annotated[
+        bool,
+        typer.Option(
+            "--no-replacement", help="Never load the app in a second process while long tasks delay a restart."
+        ),
+    ] = False,
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart the worker when your code changes. Intended for development.")
     ] = False,
@@ -146,6 +152,7 @@ def run(
         should_reload=reload,
         access=access,
         prefetch_max=ahead,
+        allows_replacement=not no_replacement,
         metrics_address=metrics or None,
         blocked_ms_max=math.ceil((times.parse_duration("--max-blocked", max_blocked) or 0) * 1000),
     )

@@ -162,8 +162,8 @@ class AttemptState(OldContextNames):
     __slots__ = (
         "_cancel_event", "_concurrency_key", "_side_state", "_watched",
         "cancelled", "channel", "charges", "codec", "compensated_steps",
-        "continue_request", "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log",
-        "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
+        "continue_request", "draining", "early_submissions", "function_branch", "give_up_on", "inputs", "lost",
+        "step_log", "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, give_up_on: PermanenceCheck | None) -> None:
@@ -171,6 +171,7 @@ class AttemptState(OldContextNames):
         self.inputs = inputs  # The results of the task's dependencies, or None if it receives none.
         self.give_up_on = give_up_on  # Decides whether an exception fails the task permanently.
         self.cancelled = False  # Whether the handler should stop.
+        self.draining = False  # Whether the worker is shutting down.
         self.lost = False  # Whether the attempt has lost its lease.
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.
         self.charges: Charges | None = None  # None while neither the task nor a step has named limits.

@@ -58,7 +58,7 @@ from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
 from tq.worker.attempts.missing_options import MissingOptions
 from tq.worker.attempts.open_steps import find_open_steps
-from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, outcome_of_error
+from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, STOPPED_OUTCOME, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import Channel
 from tq.worker.attempts.value_channel import ValueChannel
@@ -151,6 +151,7 @@ class AttemptTracker:
         self.supports_durable = True  # Whether all brokers supported durable tasks when the worker last connected.
         # Whether a durable task has been postponed on this connection because the brokers are too old.
         self.is_waiting_for_upgrade = False
+        self._is_exiting = False  # Whether `stop_all` was called.
         self._prefetch = prefetch
         self._channel = channel
         self._shared_error: AttemptError | None = None  # The last logged error, if a whole batch failed with it.
@@ -463,7 +464,8 @@ class AttemptTracker:
         a crash, a timeout, a missed deadline or a lost lease, because the broker records those itself.
         """
         fence = attempt.fence
-        kind, body = outcome
+        # A handler that a shutdown has interrupted may return a partial result, or fail while it cleans up.
+        kind, body = STOPPED_OUTCOME if self._is_exiting else outcome
         if kind == MISMATCHED:  # The arguments do not fit this version of the function.
             kind, body = self._postpone_mismatch(attempt, body)
         if self.observer is not None:
@@ -474,8 +476,9 @@ class AttemptTracker:
         # No outcome will carry this attempt's last log lines, so they are sent separately.
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
             self.last_lines.enqueue(attempt)
-        # The worker no longer holds the lease, so the broker would reject any outcome.
-        if attempt.is_abandoned:
+        # Without the lease, the broker would reject any outcome. An exiting worker keeps the lease until the task's
+        # subprocesses have ended, and then returns the task by closing its session.
+        if attempt.is_abandoned or self._is_exiting:
             self._statistics.stopped += 1
             return
         if kind == COMPLETE:
@@ -530,8 +533,6 @@ class AttemptTracker:
         if attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
             # This is WAIT with what should wake the task, or PAUSE if its code does not match its step history.
             return stopping_outcome(step_log)
-        if attempt.stop_reason is StopReason.QUIT:  # The worker is exiting, so another worker should run the task.
-            return AttemptOutcome(RELEASE)
         if attempt.stop_reason is None:
             outcome = build_failure(
                 "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
@@ -656,17 +657,21 @@ class AttemptTracker:
             item.is_abandoned = True
             self._stop(item, StopReason.LOST, STOP_GRACE_MS)
 
-    def stop_all(self) -> int:
-        """Interrupt every running handler and queue it to be killed, because the worker is exiting. Return their
-        number.
+    def list_active(self) -> list[RunningAttempt]:
+        """Return the running attempts that the worker has not abandoned."""
+        return [attempt for attempt in self.running.values() if not attempt.is_abandoned]
 
-        The caller then closes the session, which returns their tasks to the queues.
-        """
+    def announce_drain(self) -> None:
+        """Set ``Context.draining``, also for a prefetched attempt that an executor has just started."""
+        for attempt in (*self.running.values(), *self.leased.values()):
+            attempt.context.draining = True
+
+    def stop_all(self) -> None:
+        """Interrupt every running handler and discard all later outcomes, because the worker is exiting."""
+        self._is_exiting = True
         for attempt in self.running.values():
             if attempt.stop_reason is None:
-                self._stop(attempt, StopReason.QUIT, STOP_GRACE_MS)
-            self.to_kill.append(attempt)
-        return len(self.running)
+                self._stop(attempt, StopReason.QUIT, None)
 
     def _on_lease_lost(self, attempt: RunningAttempt) -> None:
         """Abandon an attempt whose lease is gone. Stop its handler, unless it has finished or was only prefetched."""

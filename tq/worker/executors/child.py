@@ -56,6 +56,7 @@ from tq.worker.log import configure_logging, mirror_to, warn_missing_capability
 from tq.worker.logger import pinned_logger
 from tq.worker.middleware import prepare_handlers
 from tq.worker.process_state import forks, telemetry
+from tq.worker.process_state.fatal_signals import print_stack_on_crash
 from tq.worker.process_state.leak_check import has_too_many_leaks
 from tq.worker.process_state.restore import ChildProcessState, high_fd
 from tq.worker.process_state.thread_contexts import isolate_new_threads
@@ -80,6 +81,7 @@ def main(
     """
     die_with_parent(parent_pid)
     lead_new_group()
+    print_stack_on_crash()
     forks.install_fork_hooks()
     for number in forks.SHUTDOWN_SIGNALS:
         # The worker decides when to stop. Unlike SIG_IGN, this is not inherited by subprocesses.
@@ -110,7 +112,7 @@ def main(
             return
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
         # None means that there was no error.
-        pipe.send([pipe_protocol.READY, None])
+        pipe.send([pipe_protocol.READY, None, pipe_protocol.DRAIN])
         ChildRunner(pipe, handlers, getattr(loaded.app, "pins", {})).run()
 
 
@@ -348,6 +350,9 @@ class ChildRunner:
                 if kind == pipe_protocol.STOP:
                     _kind, is_lease_lost = frame
                     self._stop_handler(lost=is_lease_lost)
+                elif kind == pipe_protocol.DRAIN:
+                    if self._context is not None and self._context.fence == frame[1]:
+                        self._context.draining = True
                 elif kind in REPLY_FIELD_COUNTS:
                     self._requests.on_reply(frame)
                 elif kind == pipe_protocol.CLUSTER:

@@ -11,13 +11,15 @@ From the worker to the child:
 - ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
   clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
+- ``[DRAIN, fence]`` sets an attempt's ``Context.draining``.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
 - ``[APPEND_STEPS, fence, number, log time | null, statuses | null, error | null]`` acknowledges step records.
 - ``[LIMITS, number, response | null, error | null]``
 
 From the child to the worker:
-- ``[READY, error | null]`` reports that the app has been imported.
+- ``[READY, error | null, ...]`` reports that the app has been imported. The remaining items are the optional kinds of
+  frame that the child accepts, currently DRAIN.
 - ``[PROGRESS, fence, done, total | null, note | null]``
 - ``[CHECKPOINT, fence, number, data | null]``
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
@@ -58,6 +60,7 @@ ITEM: Final = 11
 VALUE: Final = 12
 CLUSTER: Final = 13
 LIMIT_DETAIL: Final = 14
+DRAIN: Final = 15
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

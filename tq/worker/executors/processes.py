@@ -27,7 +27,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, Final, Protocol
@@ -45,13 +44,14 @@ from tq.observability import log_setup
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
-from tq.worker.attempts.outcomes import ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
+from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
 from tq.worker.executors import pipe_protocol, pipe_requests, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
 from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import end_group, signal_group
 from tq.worker.executors.recycling import RecyclingBudget, RecyclingLimits
+from tq.worker.lifecycle.interpreter import module_command, module_environ
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.log import report_dropped_lines
 from tq.worker.logger import get_log
@@ -144,6 +144,7 @@ class ChildProcess:
     frames: list[list[Any]] = attrs.field(factory=list)
     item_outcomes: list[list[Any]] = attrs.field(factory=list)  # Those of a batch, until its OUTCOME frame arrives.
     is_ready: bool = False
+    accepts_drain: bool = False  # A child of an older release does not.
     # Cancels an attempt's wait for the import.
     import_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
     is_slow_import_logged: bool = False
@@ -153,6 +154,9 @@ class ChildProcess:
     cluster_frame: bytes = b""  # The latest CLUSTER frame that it was sent.
     is_pipe_closed: bool = False  # The process may still be running.
     unsent: list[memoryview] = attrs.field(factory=list)  # The data that has not fitted into the pipe yet.
+
+    def mark_ready(self, ready_frame: list[Any]) -> None:
+        self.is_ready, self.accepts_drain = True, pipe_protocol.DRAIN in ready_frame[2:]
 
     def try_flush(self) -> bool:
         """Send as much as the pipe takes, and return whether that was everything."""
@@ -249,15 +253,15 @@ class ProcessExecutor:
     async def _wait_until_ready(self, child: ChildProcess) -> TqError | None:
         """Wait for a new child to load the app, and add it to the idle children. Return the error if it failed."""
         try:
-            # The first message is `[READY, error]`. The error is None or `[type, message, traceback]`.
-            failure = (await self._receive(child))[1]
+            frame = await self._receive(child)
+            failure = frame[1]  # The frame is READY, and its error is None or `[type, message, traceback]`.
         except PipeClosed:
             await self._reap(child, EXIT_TIMEOUT_S)
             return ResourceFailed(f"{_describe_exit(child.process.returncode)} during startup")
         if failure is not None:
             await self._reap(child, EXIT_TIMEOUT_S)
             return ResourceFailed(f"a child process failed to start: {AttemptError.decode(failure).message}")
-        child.is_ready = True
+        child.mark_ready(frame)
         self._idle.append(child)
         return None
 
@@ -283,6 +287,12 @@ class ProcessExecutor:
         attempt.read_lines = read_log_lines
         child.import_scope = trio.CancelScope()  # `stop` cancels it if the child is still importing the app.
         self._nursery.start_soon(self._run, attempt, child)
+
+    def announce_drain(self, attempt: RunningAttempt) -> None:
+        """Set ``Context.draining`` in the attempt's child process, if it has one that is ready."""
+        child = attempt.executor_handle
+        if isinstance(child, ChildProcess) and child.accepts_drain:
+            self._send(child, pipe_protocol.pack([pipe_protocol.DRAIN, attempt.fence]))
 
     def stop(self, attempt: RunningAttempt) -> None:
         """Ask the attempt's child process to stop its handler.
@@ -342,6 +352,11 @@ class ProcessExecutor:
     def pids(self) -> list[int]:
         return sorted(child.process.pid for child in list(self._children))
 
+    def pids_running(self, attempts: list[RunningAttempt]) -> list[int]:
+        """Return the IDs of the child processes that are running any of these attempts."""
+        handles = [attempt.executor_handle for attempt in attempts]
+        return [child.process.pid for child in handles if isinstance(child, ChildProcess)]
+
     # ---- one attempt ----------------------------------------------------------------------------------
 
     def _take_cluster_frame(self, child: ChildProcess) -> bytes:
@@ -358,6 +373,8 @@ class ProcessExecutor:
             if not child.is_ready and not await self._wait_for_import(attempt, child):
                 return
             self._send(child, self._take_cluster_frame(child) + _pack_run_frame(attempt))
+            if attempt.context.draining:
+                self.announce_drain(attempt)
             outcome = await self._relay_until_outcome(attempt, child)
         except PipeClosed:
             child.is_pipe_closed = True
@@ -366,6 +383,8 @@ class ProcessExecutor:
             outcome = _outcome_after_exit(child, attempt)
             # Copy the log lines before the memory is closed.
             lines, dropped = child.shared_memory.read_lines(attempt.fence)
+            if outcome.kind == CRASHED:  # Only these lines reach the broker, which records the crash itself.
+                lines.append(AttemptError.decode(outcome.body).message)
             attempt.read_lines = lambda: lines
             report_dropped_lines(attempt.context, dropped)
             self._forget(child)
@@ -418,7 +437,8 @@ class ProcessExecutor:
                 attempt, outcome_of_mismatch(error_type, f"the child process could not load the app: {message}", trace)
             )
             return False
-        child.is_ready = frame is not None
+        if frame is not None:
+            child.mark_ready(frame)
         is_stopped = child.import_scope.cancel_called
         if is_stopped or frame is None:
             if not is_stopped and not child.is_slow_import_logged:
@@ -548,26 +568,16 @@ class ProcessExecutor:
     def _popen_fresh(self, pipe_fd: int, shared_memory_fd: int) -> subprocess.Popen[bytes]:
         """Spawn an interpreter with the worker's original directory, environment and umask.
 
-        ``-P`` leaves the working directory off ``sys.path``, so that a user's module cannot shadow a standard one while
-        tq is imported. The child adds the directory when it loads the app. It does not inherit the shared memory, but
-        opens the worker's descriptor through ``/proc``.
+        The child does not inherit the shared memory, but opens the worker's descriptor through ``/proc``.
         """
         arguments = map(str, (pipe_fd, os.getpid(), shared_memory_fd))
         initial = self._initial_state
         return subprocess.Popen(
-            [
-                sys.executable,
-                "-P",
-                "-m",
-                "tq.worker.executors.child",
-                self._target,
-                *arguments,
-                *log_setup.current_settings(),
-            ],
+            [*module_command("tq.worker.executors.child"), self._target, *arguments, *log_setup.current_settings()],
             stdin=subprocess.DEVNULL,
             pass_fds=[pipe_fd],
             cwd=initial.directory if initial.directory is not None and os.path.isdir(initial.directory) else None,
-            env={**initial.environ, **self._override_variables},
+            env=module_environ(initial.environ, initial.directory) | self._override_variables,
             umask=initial.umask,
         )
 

@@ -6,6 +6,8 @@ orchestrator would otherwise restart every worker and interrupt their tasks.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import attrs
 
 from tq.worker.core import WorkerCore, WorkerState
@@ -18,6 +20,7 @@ class WorkerHealth:
 
     core: WorkerCore
     watchdog: Watchdog
+    is_out_of_memory: Callable[[], bool] = lambda: False
 
     def find_liveness_problem(self) -> str | None:
         """Return why the worker needs a restart, or None if it does not."""
@@ -33,6 +36,8 @@ class WorkerHealth:
             return loop.describe_blocking()
         if core.state is not WorkerState.RUNNING:
             return "the worker is shutting down"
+        if self.is_out_of_memory():
+            return "the worker has exceeded its memory limit, and restarts when its tasks have finished"
         if not core.is_online:
             return "the worker is not connected to a broker"
         if not core.claimer.can_renew_leases:

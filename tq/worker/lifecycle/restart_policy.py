@@ -29,7 +29,8 @@ class Step(enum.Enum):
 
     PAUSE = enum.auto()  # Claim nothing, and let the running tasks finish.
     REPLACE = enum.auto()  # The same, while a replacement process uses the free slots.
-    CLAIM = enum.auto()  # Claim tasks as usual, because no replacement could start.
+    CLAIM = enum.auto()  # Claim tasks as usual, because there is no replacement.
+    WAIT = enum.auto()  # Claim nothing although there is no replacement, because the process is unfit.
     RESTART = enum.auto()
 
 
@@ -37,31 +38,37 @@ class Retirement:
     """Finds a moment at which a process can restart without interrupting a task, and keeps its queues served.
 
     Attributes:
-        is_unfit: Whether the process must never claim again, even if no replacement can start.
+        is_unfit: Whether the process must never claim again, even without a replacement.
     """
 
-    def __init__(self, reason: str, drain_ms: int, now_ms: int) -> None:
+    def __init__(self, reason: str, drain_ms: int, now_ms: int, *, allows_replacement: bool = True) -> None:
         self.reason = reason
+        self._allows_replacement = allows_replacement
         self.is_unfit = False
         self._pause_ms = min(max(drain_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
         self._pause_until_ms = now_ms + self._pause_ms
-        self._long_fences: set[int] = set()  # The attempts that were running when a replacement failed to start.
+        self._long_fences: set[int] = set()  # The attempts that were running when no replacement was available.
 
     def next_step(self, running: Collection[RunningAttempt], now_ms: int, *, replacement_failed: bool = False) -> Step:
         healthy = [attempt for attempt in running if not attempt.is_abandoned]
         if not healthy:
             return Step.RESTART
         fences = {attempt.fence for attempt in healthy}
-        if replacement_failed:
+        if replacement_failed or (self.is_unfit and not self._allows_replacement):
             self._long_fences = fences
         if self._long_fences & fences:
-            return Step.RESTART if self.is_unfit else Step.CLAIM
+            return Step.WAIT if self.is_unfit else Step.CLAIM
         if self._long_fences:  # The pauses grow, so that a worker that always has some long task restarts too.
             self._pause_ms *= 2
             self._long_fences, self._pause_until_ms = set(), now_ms + self._pause_ms
         if any(attempt.context.task_waits for attempt in healthy):  # The awaited task may need one of the free slots.
             self._pause_until_ms = now_ms
-        return Step.PAUSE if now_ms < self._pause_until_ms else Step.REPLACE
+        if now_ms < self._pause_until_ms:
+            return Step.PAUSE
+        if self._allows_replacement:
+            return Step.REPLACE
+        self._long_fences = fences
+        return Step.CLAIM
 
 
 def suspects_damage(blocked_ms: int, failure_count: int) -> bool:

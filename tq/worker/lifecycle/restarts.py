@@ -24,6 +24,7 @@ from tq.worker.logger import get_log
 BACKLOG_POLL_MS: Final = 5_000
 DAMAGE_REASON: Final = "tasks are blocked on a lock or pool that an interrupted task may have broken"
 DAMAGE_HINT: Final = 'run tasks that can time out or be cancelled with executor="process"'
+MEMORY_HINT: Final = "it claims nothing until its tasks finish. If they need this much memory, raise --max-memory-mb"
 
 
 class Controls(Protocol):
@@ -51,6 +52,7 @@ class Restarts:
         *,
         has_async_code: bool,
     ) -> None:
+        self.is_out_of_memory = False  # Whether the memory limit has left the worker without a process that claims.
         self._worker = worker
         self._core = core
         self._roster = roster
@@ -142,7 +144,10 @@ class Restarts:
     def retire(self, reason: str, *, is_unfit: bool = False) -> None:
         """Stop claiming, and restart as soon as that interrupts no task."""
         if self._retirement is None:
-            self._retirement = Retirement(reason, self._core.settings.drain_ms, self._clock.monotonic_ms())
+            settings, now_ms = self._core.settings, self._clock.monotonic_ms()
+            self._retirement = Retirement(
+                reason, settings.drain_ms, now_ms, allows_replacement=settings.allows_replacement
+            )
         self._retirement.is_unfit |= is_unfit
         self._advance()
 
@@ -177,7 +182,7 @@ class Restarts:
             self._worker.shut_down()
         elif Status.STARTING in exited:
             self._on_replacement_failed("it exited during startup")
-        busy_slots = sum(not attempt.is_abandoned for attempt in core.attempts.running.values())
+        busy_slots = len(core.attempts.list_active())
         if self._worker.is_restarting and core.attempts.running and not busy_slots:
             core.end_drain()
         status = self._take_step()
@@ -209,6 +214,9 @@ class Restarts:
         running, reason = core.attempts.running.values(), self._retirement.reason
         step = self._retirement.next_step(running, now_ms, replacement_failed=self._replacement_failed)
         self._replacement_failed = False
+        if step is Step.WAIT and not self.is_out_of_memory:
+            self._log.warning("worker is above its memory limit and has no replacement", hint=MEMORY_HINT)
+        self.is_out_of_memory = step is Step.WAIT
         if step is Step.RESTART:
             self._worker.restart(reason)
         elif core.claimer.is_paused == (step is Step.CLAIM):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -11,12 +10,15 @@ from typing import Final
 
 import psutil
 
+from tq import portability
 from tq.worker.lifecycle import sweeper
 from tq.worker.lifecycle.inheritance import Descriptor
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 
 PIPE_VARIABLE: Final = "TQ_WORKER_SWEEPER"
+NO_GROUP: Final = -1
+POOL_HELPERS: Final = (".resource_tracker import main", "multiprocessing.forkserver import main")
 
 
 class SubprocessGuard:
@@ -25,6 +27,7 @@ class SubprocessGuard:
     def __init__(self) -> None:
         self.pipe = Descriptor.inherit(PIPE_VARIABLE)
         self._scope: sweeper.Scope | None = None
+        self._selected: sweeper.Scope | None = None  # The part of the scope that even a graceful shutdown ends.
 
     def start(self) -> None:
         pid, group = os.getpid(), os.getpgrp()
@@ -56,15 +59,53 @@ class SubprocessGuard:
             self._scope.child_groups.clear()
             self._send_scope()
 
+    def select(self, age_s_max: float | None, child_pids: list[int]) -> None:
+        """Select the subprocesses, including future ones, that may belong to the attempts that a shutdown interrupts.
+
+        Args:
+            age_s_max: The age of the oldest such attempt in the worker's own process, or None if there is none.
+            child_pids: The child processes that are running the other attempts.
+        """
+        scope = self._scope
+        if scope is None:
+            return
+        group = NO_GROUP if age_s_max is None else scope.worker_group
+        started_after_s = portability.process_clock_s() - (age_s_max or 0)
+        spared, survivors = [*scope.spared, *scope.child_groups], []
+        for pid, own_group in sweeper.list_members([group, *child_pids]).items():
+            with suppress(OSError, psutil.Error):  # The process has exited.
+                if _is_pool_helper(pid, [scope.worker_pid, *child_pids]):
+                    spared.append(pid)
+                elif own_group == group and pid not in spared and portability.process_start_s(pid) < started_after_s:
+                    survivors.append(pid)
+        self._selected = sweeper.Scope(scope.worker_pid, group, spared, child_pids, survivors)
+
+    def find_selected(self) -> set[int]:
+        """Return the selected subprocesses that are still running."""
+        return set() if self._selected is None else sweeper.find_running(self._selected)
+
     def dismiss(self) -> None:
-        """Let the subprocesses outlive the worker, because it has shut down normally."""
-        self._scope = None
+        """Let the subprocesses outlive the worker, because it has shut down normally.
+
+        The selection stays covered, because a thread that did not stop can start programs until the worker exits.
+        """
+        self._scope = None if self._selected is None else self._selected._replace(child_groups=[])
         self._send_scope()
 
     def _send_scope(self) -> None:
         if self.pipe is not None and self.pipe.is_open:
+            line = "null" if self._scope is None else self._scope.encode()
             with suppress(BrokenPipeError):  # The sweeper was killed.
-                os.write(self.pipe.number, f"{json.dumps(self._scope)}\n".encode())
+                os.write(self.pipe.number, f"{line}\n".encode())
+
+
+def _is_pool_helper(pid: int, parent_pids: list[int]) -> bool:
+    """Return whether ``multiprocessing`` or joblib shares this process among all tasks of one of these parents.
+
+    Such a helper does no task's work. It exits after its parent, and may then have to remove shared memory.
+    """
+    process = psutil.Process(pid)
+    return process.ppid() in parent_pids and any(code in " ".join(process.cmdline()) for code in POOL_HELPERS)
 
 
 def _start_sweeper() -> Descriptor:

@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -28,12 +28,18 @@ class Scope(NamedTuple):
     Attributes:
         spared: The processes that were in the worker's group before any task ran, such as the rest of a pipeline.
         child_groups: The groups that the worker's child processes lead.
+        survivors: The programs of earlier tasks that are spared together with their descendants.
     """
 
     worker_pid: int
     worker_group: int
     spared: list[int]
     child_groups: list[int]
+    survivors: Collection[int] = ()
+
+    def encode(self) -> str:
+        """Return the scope as JSON. After an upgrade and a restart, the sweeper may predate ``survivors``."""
+        return json.dumps(self if self.survivors else self[:-1])
 
 
 def list_members(groups: Collection[int]) -> dict[int, int]:
@@ -48,6 +54,18 @@ def list_members(groups: Collection[int]) -> dict[int, int]:
     return members
 
 
+def find_running(scope: Scope) -> set[int]:
+    """Return the subprocesses that have not exited."""
+    members = list_members({scope.worker_group, *scope.child_groups})
+    return {pid for pid in members if _is_subprocess(pid, members, scope) and _is_running(pid)}
+
+
+def send_signal(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with suppress(OSError):  # The process has exited, or belongs to another user.
+            os.kill(pid, number)
+
+
 def sweep(scope: Scope) -> None:
     """Terminate the subprocesses, and kill those that are left after a second."""
     signalled: set[int] = set()
@@ -60,12 +78,10 @@ def sweep(scope: Scope) -> None:
                 os.waitpid(pid, os.WNOHANG)
         if not running:
             return
-        for pid in running:
-            with suppress(OSError):  # The process has exited, or belongs to another user.
-                if poll >= TERMINATE_POLLS:
-                    os.kill(pid, signal.SIGKILL)
-                elif pid not in signalled:
-                    os.kill(pid, signal.SIGTERM)
+        if poll < TERMINATE_POLLS:
+            send_signal(running - signalled, signal.SIGTERM)
+        else:
+            send_signal(running, signal.SIGKILL)
         signalled |= running
         threading.Event().wait(POLL_S)
 
@@ -74,8 +90,13 @@ def _is_subprocess(pid: int, members: dict[int, int], scope: Scope) -> bool:
     import psutil
 
     if members[pid] != scope.worker_group:
-        return True
+        return pid not in scope.spared
     with suppress(psutil.Error):
+        ancestor = pid
+        while scope.survivors and ancestor in members and ancestor not in scope.spared:
+            if ancestor in scope.survivors:
+                return False
+            ancestor = psutil.Process(ancestor).ppid()
         while pid not in scope.spared:
             process = psutil.Process(pid)
             pid = process.ppid()

@@ -56,6 +56,7 @@ READ_BYTES: Final = 64 * limits.KIB
 RUNNING_STEPS_FEATURE: Final = "running_steps"
 STEP_CHECK_MS: Final = 2_000
 """Steps are reported once they have run for this long. A change among them brings the next heartbeat forward."""
+GIL_HINT: Final = 'if a handler holds the GIL for long periods, run it with executor="process"'
 LATE_MS_MIN: Final = 1_000
 LATE_DIVISOR: Final = 4  # A heartbeat is late after a quarter of the heartbeat interval.
 
@@ -275,12 +276,8 @@ class HeartbeatThread(threading.Thread):
         snapshot = self._get_snapshot()
         if snapshot is not None and late_ms > max(LATE_MS_MIN, snapshot.heartbeat_ms // LATE_DIVISOR):
             # The GIL was held or the process was paused, so log the running tasks as suspects.
-            self._log.warning(
-                "heartbeat was late",
-                late_ms=late_ms,
-                running=snapshot.running_types,
-                hint='if a handler holds the GIL for long periods, run it with executor="process"',
-            )
+            hint = GIL_HINT if snapshot.running_types else "the machine may be overloaded, or the process was paused"
+            self._log.warning("heartbeat was late", late_ms=late_ms, running=snapshot.running_types, hint=hint)
 
 
 def request_timeout_s(snapshot: SessionSnapshot, address_count: int) -> float:

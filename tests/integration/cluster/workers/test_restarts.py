@@ -4,79 +4,19 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
-import attrs
 import psutil
 import pytest
 
-from tests.integration.cluster.processes import ROOT, Broker, Process, Sandbox, eventually
-from tq import Client, Retry
+from tests.integration.cluster.processes import Broker, Sandbox, eventually
+from tests.integration.cluster.workers.restart_rig import WAIT_S, RestartRig, as_pid_1, is_running
+from tq import Client
 from tq.bench.processes import find_free_ports
-from tq.worker.lifecycle import sweeper
 
-MODULE = "tests.integration.cluster.workers.restart_handlers"
-WAIT_S = 120.0
 MEMORY_LIMIT = ("--max-memory-mb", "150")
 LEAK = str(150 << 20)
-
-
-@attrs.define
-class RestartRig:
-    sandbox: Sandbox
-    broker: Broker
-    client: Client
-    queue: str
-    worker: Process = attrs.field(init=False)
-
-    def start(self, *options: str, prefix: tuple[str, ...] = (), **environ: str) -> Process:
-        options = ("--queues", self.queue, "--name", "restarting", "--drain", "1s", *options)
-        self.worker = self.sandbox.worker(self.broker, MODULE, *options, path=[ROOT], environ=environ)
-        self.worker.argv[:0] = prefix
-        self.worker.start()
-        return self.worker
-
-    def submit(self, type_: str, payload: str = "", **options: float) -> str:
-        return self.client.submit(type_, payload.encode(), queue=self.queue, retry=Retry(max_attempts=1), **options).id
-
-    def begin(self, type_: str, name: str, **options: float) -> str:
-        id = self.submit(type_, name, **options)
-        eventually(f"{name} has started", lambda: bool(self.pids(name)), self.worker, WAIT_S)
-        return id
-
-    def pids(self, name: str) -> list[int]:
-        path = self.sandbox.folder / f"{name}.started"
-        return list(map(int, path.read_text().split())) if path.exists() else []
-
-    def result(self, id: str) -> int:
-        info = self.client.wait(id, WAIT_S)
-        assert (info.state, info.attempt, info.crashes) == ("completed", 1, 0)
-        return int(info.result or 0)
-
-    def finish(self, id: str, name: str) -> None:
-        """Let a task finish, and check that it ran only once."""
-        (self.sandbox.folder / f"{name}.released").touch()
-        self.result(id)
-        assert len(self.pids(name)) == 1
-
-    def leak_lock(self) -> None:
-        id = self.begin("lock", "lock")
-        self.client.cancel(id)
-        self.client.wait(id, WAIT_S)
-
-    def wait_for_log(self, event: str, count: int = 1) -> None:
-        eventually(event, lambda: self.worker.log.read_text().count(event) >= count, self.worker, WAIT_S)
-
-    def wait_for_exit(self, *pids: int) -> None:
-        eventually("the processes have exited", lambda: not any(map(is_running, pids)), self.broker, WAIT_S / 2)
-
-
-def is_running(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 @pytest.fixture(scope="module")
@@ -130,12 +70,30 @@ def test_replacement_ends_with_the_original(rig: RestartRig, number: int, code: 
     assert rig.client.get(second).crashes == 0
 
 
-def test_failed_restart_ends_the_process(rig: RestartRig) -> None:
+def test_failed_restart_ends_the_process_after_its_tasks(rig: RestartRig) -> None:
     worker = rig.start(*MEMORY_LIMIT)
-    rig.begin("hold", "long")
+    long = rig.begin("hold", "long")
     (rig.sandbox.folder / "broken").touch()
     rig.submit("pid", LEAK)
+    rig.wait_for_log("has no replacement")
+    rig.finish(long, "long")
     assert worker.wait(WAIT_S) == 1
+
+
+def test_worker_above_its_memory_limit_is_not_ready_without_a_replacement(rig: RestartRig) -> None:
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
+    worker = rig.start(*MEMORY_LIMIT, "--no-replacement", "--metrics", address)
+    long = rig.begin("hold", "long")
+    rig.result(rig.submit("pid", LEAK))
+    rig.wait_for_log("has no replacement")
+    queued = rig.submit("pid")
+    urlopen(f"http://{address}/health/live", timeout=WAIT_S).close()
+    with pytest.raises(HTTPError, match="503") as caught:
+        urlopen(f"http://{address}/health/ready", timeout=WAIT_S)
+    caught.value.close()
+    rig.finish(long, "long")
+    assert rig.result(queued) == worker.pid
+    assert rig.client.get(queued).ended_at > rig.client.get(long).ended_at
 
 
 def test_forced_restart_without_its_directory_ends_the_process(rig: RestartRig) -> None:
@@ -204,17 +162,12 @@ def test_only_detached_subprocesses_outlive_the_worker(rig: RestartRig, ending: 
 
 
 def test_subprocesses_of_completed_tasks_survive_a_graceful_shutdown(rig: RestartRig) -> None:
-    worker = rig.start(RESTART_RIG=rig.queue)
+    worker = rig.start()
     for type_ in ("launch", "launch_in_process"):
         rig.result(rig.submit(type_, type_))
     launched = [*rig.pids("launch"), *rig.pids("launch_in_process")]
     try:
-        (sweeper_pid,) = [
-            process.pid
-            for process in psutil.process_iter(["cmdline"])
-            if sweeper.__file__ in (process.info["cmdline"] or ())
-            and (process.as_dict(["environ"])["environ"] or {}).get("RESTART_RIG") == rig.queue
-        ]
+        sweeper_pid = rig.find_sweeper()
         os.kill(worker.pid, signal.SIGTERM)
         rig.wait_for_exit(sweeper_pid)
         assert list(map(is_running, launched)) == [True, True]
@@ -224,10 +177,7 @@ def test_subprocesses_of_completed_tasks_survive_a_graceful_shutdown(rig: Restar
 
 
 def test_pid_1_reaps_orphans_and_forwards_signals(rig: RestartRig) -> None:
-    unshare = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
-    if subprocess.run(["env", *unshare, "true"], check=False).returncode:
-        pytest.skip("this user cannot create a PID namespace")
-    worker = rig.start(prefix=unshare)
+    worker = rig.start(prefix=as_pid_1())
     assert rig.result(rig.submit("orphan")) == 7
     (init,) = psutil.Process(worker.pid).children()
     init.terminate()

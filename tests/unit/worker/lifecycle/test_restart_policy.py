@@ -37,7 +37,19 @@ def test_without_a_replacement_only_a_fit_process_claims_again() -> None:
     steps = [([first, second], 50_000), ([second], 60_000), ([second], 79_999), ([second], 80_000)]
     assert [retirement.next_step(*step) for step in steps] == [Step.CLAIM, Step.PAUSE, Step.PAUSE, Step.REPLACE]
     retirement.is_unfit = True
-    assert retirement.next_step([second], 81_000, replacement_failed=True) is Step.RESTART
+    assert retirement.next_step([second], 81_000, replacement_failed=True) is Step.WAIT
+    assert retirement.next_step([second], 10**9) is Step.WAIT
+    assert retirement.next_step([], 10**9) is Step.RESTART
+
+
+@pytest.mark.parametrize(
+    ("is_unfit", "expected"), [(False, [Step.PAUSE, Step.CLAIM, Step.CLAIM]), (True, [Step.WAIT] * 3)]
+)
+def test_replacement_can_be_turned_off(is_unfit: bool, expected: list[Step]) -> None:
+    running, retirement = create_attempts(1), Retirement("limit", 10_000, 0, allows_replacement=False)
+    retirement.is_unfit = is_unfit
+    assert [retirement.next_step(running, now_ms) for now_ms in (0, 10_000, 10**9)] == expected
+    assert retirement.next_step([], 10**9) is Step.RESTART
 
 
 @pytest.mark.parametrize(

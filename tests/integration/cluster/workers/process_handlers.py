@@ -1,0 +1,91 @@
+"""Handlers for tests of how processes start and end, in addition to those for restarts."""
+
+import asyncio
+import ctypes
+import os
+import resource
+import subprocess
+import sys
+
+import trio
+
+from tests.integration.cluster.workers.restart_handlers import HANDLERS, hold, mark
+from tq import Snooze
+from tq.worker import core
+from tq.worker.lifecycle import shutdown
+
+if "SLOW_CLEANUP" in os.environ:  # A busy machine must not decide whether a cleanup finishes.
+    core.CLEANUP_MS, shutdown.TERMINATE_AFTER_S = 60_000, 30
+
+
+def hand_over(payload, ctx):
+    if ctx.checkpoint_data:
+        return ctx.checkpoint_data
+    mark(payload, os.getpid())
+    while not ctx.draining:
+        ctx.wait_cancelled(0.02)
+    ctx.checkpoint(b"7")
+    raise Snooze(0)
+
+
+async def ahand_over(payload, ctx):
+    if ctx.checkpoint_data:
+        return ctx.checkpoint_data
+    mark(payload, os.getpid())
+    while not ctx.draining:
+        await (asyncio if ctx.type.endswith("asyncio") else trio).sleep(0.02)
+    await ctx.acheckpoint(b"7")
+    raise Snooze(0)
+
+
+def clean_up(payload, ctx):
+    if not ctx.checkpoint_data:
+        try:
+            hold(payload, ctx)
+        finally:
+            ctx.checkpoint(subprocess.check_output(["echo", "7"]))
+    return ctx.checkpoint_data
+
+
+async def aclean_up(payload, ctx):
+    if not ctx.checkpoint_data:
+        mark(payload, os.getpid())
+        if ctx.type.endswith("asyncio"):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await ctx.acheckpoint(b"7")
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await ctx.acheckpoint(b"7")
+    return ctx.checkpoint_data
+
+
+def run_stubborn(payload, ctx):
+    subprocess.run(["sh", "-c", 'trap "" TERM; echo $$ > $0.started; exec sleep 120', payload], check=False)
+
+
+def segfault(payload, ctx):
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    ctypes.string_at(0)
+
+
+@HANDLERS.handler("start_server")
+def start_server(payload, ctx):
+    """Leave a program running, which starts a child of its own once the task "thread" has started."""
+    script = "sleep 0.1; echo; until [ -e thread.started ]; do sleep 0.05; done; sleep 120 & echo $$ $! > $0; wait"
+    subprocess.Popen(["sh", "-c", script, "server.started"], stdout=subprocess.PIPE).stdout.readline()
+
+
+def check_launcher(payload, ctx):
+    return b"%d" % ("agent" in sys._xoptions and hasattr(sys, "is_instrumented"))
+
+
+for executor in ("thread", "process"):
+    for handler in (hand_over, clean_up, run_stubborn, segfault, check_launcher):
+        HANDLERS.register(f"{handler.__name__}.{executor}", handler, executor=executor)
+for executor in ("async", "asyncio"):
+    HANDLERS.register(f"hand_over.{executor}", ahand_over, executor=executor)
+    HANDLERS.register(f"clean_up.{executor}", aclean_up, executor=executor)

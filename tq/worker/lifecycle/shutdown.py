@@ -1,0 +1,73 @@
+"""Applies the phases of a graceful shutdown to the worker's child processes and to the subprocesses of its tasks.
+
+When the drain period is over, the core interrupts the remaining handlers, and returns their tasks after at most
+``CLEANUP_MS``. Their subprocesses must be gone by then. A handler may still need them in order to clean up, or may be
+unable to start cleaning up because it is waiting for one. They therefore receive SIGTERM partway through that time.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from tq.system import Clock
+from tq.worker.core import CLEANUP_MS, WorkerCore, WorkerState
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
+from tq.worker.lifecycle.sweeper import POLL_S, send_signal
+
+TERMINATE_AFTER_S: Final = CLEANUP_MS / 1000 - 0.5
+
+
+class Shutdown:
+    """Follows the state of ``core`` on the worker's event loop. ``wake`` makes the core take its next step."""
+
+    def __init__(
+        self,
+        core: WorkerCore,
+        children: ProcessExecutor,
+        guard: SubprocessGuard,
+        clock: Clock,
+        nursery: trio.Nursery,
+        wake: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._children = children
+        self._guard = guard
+        self._clock = clock
+        self._nursery = nursery
+        self._wake = wake
+
+    def on_state_changed(self) -> None:
+        """Act on the core's new state. Call this before sending the core's messages, which may return the tasks."""
+        core = self._core
+        if core.state in (WorkerState.DRAINING, WorkerState.CLEANING_UP):  # `--drain 0` skips the first state.
+            for attempt in core.attempts.running.values():
+                self._children.announce_drain(attempt)
+        if core.state is WorkerState.CLEANING_UP:
+            self._select_subprocesses()
+            core.is_ending_subprocesses = True
+            self._nursery.start_soon(self._terminate_subprocesses)
+        elif core.is_ending_subprocesses:
+            send_signal(self._guard.find_selected(), signal.SIGKILL)
+
+    def _select_subprocesses(self) -> None:
+        attempts = self._core.attempts.list_active()
+        starts_ms = [attempt.started_ms for attempt in attempts if attempt.handler.executor != "process"]
+        age_s_max = (self._clock.monotonic_ms() - min(starts_ms)) / 1000 if starts_ms else None
+        self._guard.select(age_s_max, self._children.pids_running(attempts))
+
+    async def _terminate_subprocesses(self) -> None:
+        with trio.move_on_after(TERMINATE_AFTER_S):
+            while self._core.attempts.list_active():
+                await trio.sleep(POLL_S)
+        signalled: set[int] = set()
+        while (running := self._guard.find_selected()) or self._core.attempts.list_active():
+            send_signal(running - signalled, signal.SIGTERM)
+            signalled |= running
+            await trio.sleep(POLL_S)
+        self._core.is_ending_subprocesses = False
+        self._wake()
