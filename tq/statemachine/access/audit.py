@@ -16,7 +16,7 @@ from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine import commands as c
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.filters import Filter, redact_payload
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -53,6 +53,7 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
     txn = ctx.txn
     last_rows = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
     number = keys.unpack_audit(last_rows[0][0]) + 1 if last_rows else 0
+    details = redact_payload(details, ctx.state_format)
     size = len(cbor.dumps(details))
     if size > limits.AUDIT_DETAILS_BYTES_MAX:
         details = {"bytes": size}

@@ -36,7 +36,7 @@ from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_task, save_response
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.tasks.transitions import load
-from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
+from tq.statemachine.views.filters import Filter, Matcher, SearchPosition, redact_payload
 from tq.statemachine.workflows import dependency_edges, inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -335,6 +335,8 @@ def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped
     later queries find it.
     """
     status = job.status(operation, end, ctx.time_ms, stopped_by)
+    if isinstance(status, dict):
+        status["filter"] = redact_payload(status["filter"], ctx.state_format)
     ctx.txn.delete(Table.JOBS, operation)
     save_response(ctx, operation, Op.JOB_START, status)
     if job.by is not None:  # Jobs from the legacy JOB_START command are not indexed by end time.

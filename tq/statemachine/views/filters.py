@@ -27,7 +27,7 @@ from tq.statemachine import format_version
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
-from tq.statemachine.log_formats import END_ERRORS_FORMAT
+from tq.statemachine.log_formats import END_ERRORS_FORMAT, REDACTED_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.failures import error_location
@@ -167,6 +167,15 @@ class Filter:
         if self.place is not None:
             return [*original_fields, *added_fields, self.place]
         return original_fields if added_fields == [None] * len(added_fields) else original_fields + added_fields
+
+
+def redact_payload(fields: dict[str, Any], state_format: int) -> dict[str, Any]:
+    """Return a filter's fields for a lasting record. Its search text often identifies a person who is being erased.
+
+    The field is replaced instead of removed, so that a reused filter does not match every task.
+    """
+    is_redacted = "payload" in fields and state_format >= REDACTED_FILTERS_FORMAT
+    return fields | {"payload": "(redacted)"} if is_redacted else fields
 
 
 class SearchPosition(NamedTuple):
