@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from pathlib import Path
 from types import ModuleType
 
@@ -26,3 +28,7 @@ def test_export_lists_agree(package: ModuleType) -> None:
     assert set(package.__all__) - set(getattr(package, "_RENAMED", ())) == set(typed)
     for name in typed:
         assert getattr(package, name) is not None
+
+
+def test_testing_package_is_an_attribute_after_importing_only_tq() -> None:
+    subprocess.run([sys.executable, "-c", "import tq; tq.testing.inline"], check=True, timeout=60)

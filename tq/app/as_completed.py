@@ -50,6 +50,10 @@ class Completed(Generic[T]):
     """The iterator that ``as_completed`` returns. It supports both ``for`` and ``async for``."""
 
     def __init__(self, handles: Iterable[TaskHandle[T]], timeout: float | None) -> None:
+        if isinstance(handles, TaskHandle):
+            raise TypeError(
+                "as_completed() needs a list of handles, not one handle. For a group, call its `results()`."
+            )
         unique_handles = list(dict.fromkeys(handles))
         for candidate in unique_handles:
             if not isinstance(candidate, TaskHandle):
