@@ -26,6 +26,7 @@ PATHS = (
     # Long tests whose subject another test in CI covers.
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
+    "tests/integration/cluster/workers/test_crashing_backlog.py",
     "tests/system/powerloss/test_small_disk.py",
     # An upgrade from an older release that has no parameter for it.
     "tests/integration/upgrade/test_outbox.py",

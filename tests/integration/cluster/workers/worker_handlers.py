@@ -131,6 +131,18 @@ def segfault(payload: bytes, ctx: Context) -> bytes:
     return b"survived"
 
 
+@HANDLERS.handler("kill-worker")
+def kill_worker(payload: bytes, ctx: Context) -> None:
+    time.sleep(0.2)  # This simulates work without using a CPU.
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@HANDLERS.handler("outlast-killer")
+def outlast_killer(payload: bytes, ctx: Context) -> bytes:
+    time.sleep(0.6)
+    return payload
+
+
 @HANDLERS.handler("noisy-process", executor="process")
 def noisy(payload: bytes, ctx: Context) -> bytes:
     sys.stdout.write("from a child\n")
