@@ -1,8 +1,11 @@
 """Injects random faults into the store of one of three real brokers, and checks that the cluster contains each one.
 
-Every trial starts from the same stopped cluster. It corrupts one store, makes that node the leader, repeats the
-submissions, runs the remaining tasks, and reads all results. A node that stops must explain why, itself or through
-``tq doctor``.
+Every trial starts from the same stopped cluster. It corrupts the store of a stopped or running node, which is the
+leader or a follower. It then repeats the submissions, runs the remaining tasks, and reads all results through that
+node. Finally, it looks for the damage with a backup, and repairs the node. A node that stops must explain why, itself
+or through ``tq doctor``.
+
+A page that reverts to older contents has valid checksums. Harm from such a fault is counted, but does not fail the run.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
+from typing import Any
 
 from tests.support import corruption, fork_server
 from tq import Client, TaskSpec, TqError
 from tq.bench import processes
-from tq.bench.processes import TQ_COMMAND, Broker, Sandbox, pause_while_alive, start_all
+from tq.bench.processes import TQ_COMMAND, Broker, ProcessFailed, Sandbox, pause_while_alive, start_all
 
 SETTINGS = {
     "cluster": {"profile": "fast"},
@@ -29,10 +34,16 @@ SETTINGS = {
 }
 TASKS, FINISHED = 300, 100
 SECONDS_MAX = 60.0
+STALL_SECONDS = 20.0
+WEIGHTS = dict(zip((*corruption.KINDS, *corruption.REVERSIONS), (5, 2, 1, 3, 5), strict=True))
 
 
 class NotContained(Exception):
-    """A fault affected a client or another node, or stopped its node without an explanation."""
+    """A fault affected another node, stopped its node without an explanation, or could not be repaired."""
+
+
+class Harm(Exception):
+    """A fault affected a client or a worker."""
 
 
 class Cluster:
@@ -50,54 +61,117 @@ class Cluster:
                 item.id: data for item, data in zip(client.submit_many(self._specs), payloads, strict=True)
             }
             session = client.register_worker(["job"])
-            session.complete_many([(grant, grant.payload[::-1]) for grant in session.claim(FINISHED, 1)])
+            self._finished: set[str] = set()
+            self._run_tasks(session, FINISHED // 2, self._finished)
+            self._wait_for_checkpoints(client)
+            for node in self._nodes:
+                node.pause()
+                shutil.copytree(node.data / "store", f"{node.data}.older/store")
+                node.resume()
+            self._run_tasks(session, FINISHED // 2, self._finished)
             session.close()
-            while any(node["lag"] or node["store_format"] != 2 for node in client.cluster_status()["nodes"]):
-                pause_while_alive(self._nodes[0])
+            self._wait_for_checkpoints(client)
         for node in sorted(self._nodes, key=Broker.is_leader):
             node.stop()
             shutil.copytree(node.data, f"{node.data}.saved", ignore=shutil.ignore_patterns("lock"))
 
-    def run_trial(self, kind: str, rng: random.Random) -> str:
-        """Inject one fault, and return its outcome. Raises NotContained or TqError."""
+    def run_trial(self, kind: str, rng: random.Random, *, is_running: bool, is_leader: bool) -> tuple[str | None, str]:
+        """Inject one fault, and return any harm and the node's outcome. Raises NotContained."""
         for node in self._nodes:
             node.kill()
-            node.log.unlink()
+            node.log.unlink(missing_ok=True)
             shutil.rmtree(node.data)
             shutil.copytree(f"{node.data}.saved", node.data)
-        damaged, *intact = nodes = rng.sample(self._nodes, 3)
-        corruption.corrupt_randomly(damaged.data, kind, rng)
+        damaged, *intact = rng.sample(self._nodes, 3)
+        if not is_running:
+            _inject(damaged, kind, rng)
         damaged.start()
         start_all(intact, SECONDS_MAX)
-        deadline = time.monotonic() + SECONDS_MAX
         with _connect(intact) as client:
-            while damaged.alive and not damaged.is_leader():
-                if time.monotonic() > deadline:
-                    raise NotContained("the node neither stopped nor became the leader")
-                if damaged.is_ready():
-                    with suppress(TqError):
-                        client.transfer_leadership(damaged.name)
-                pause_while_alive(damaged)
-        with _connect(nodes) as client:
-            self._check_tasks(client)
+            corruption.wait_for_start(client, damaged, SECONDS_MAX)
+            _elect(client, damaged if is_leader else intact[0])
+            if is_running:
+                self._wait_for_checkpoints(client)
+                damaged.pause()
+                _inject(damaged, kind, rng)
+                damaged.resume()
+            harm = self._find_harm(damaged, set(self._finished))
+            outcome = self._repair(client, damaged)
         if not all(node.alive for node in intact):
             raise NotContained("an intact node stopped")
-        return "no effect" if damaged.alive else self._explain_stop(damaged)
+        if (damaged.data / "lost-1").exists() and (remaining := self._find_harm(damaged, set(self._finished))):
+            raise NotContained(f"after the repair, {remaining}")
+        return harm, outcome
 
-    def _check_tasks(self, client: Client) -> None:
+    def _wait_for_checkpoints(self, client: Client) -> None:
+        while any(
+            not node["reachable"] or node["lag"] or node["checkpointed"] < node["applied"] or node["store_format"] != 2
+            for node in client.cluster_status()["nodes"]
+        ):
+            time.sleep(0.1)
+
+    def _find_harm(self, node: Broker, finished: set[str]) -> str | None:
+        """Use the cluster through ``node`` for as long as it serves, and describe the first wrong response."""
+        try:
+            with _connect([node, *self._nodes]) as client:
+                client._core.may_move = False
+                self._check_tasks(client, finished)
+        except Harm as harm:
+            return str(harm)
+        except TqError as error:
+            return f"a request failed with {error.code}"
+        return None
+
+    def _check_tasks(self, client: Client, finished: set[str]) -> None:
         if [item.id for item in client.submit_many(self._specs)] != list(self._payloads):
-            raise NotContained("a repeated submission created a task")
-        session, deadline = client.register_worker(["job"]), time.monotonic() + SECONDS_MAX
-        while (states := Counter(client.states(list(self._payloads)))) != {"completed": TASKS}:
-            if None in states or time.monotonic() > deadline:
-                raise NotContained(f"tasks are lost or stalled: {states}")
-            grants = session.claim(100, 1)
-            if any(grant.payload != self._payloads.get(grant.id) for grant in grants):
-                raise NotContained("a worker received a wrong payload")
-            if grants:
-                session.complete_many([(grant, grant.payload[::-1]) for grant in grants])
+            raise Harm("a repeated submission created a task")
+        session, deadline = client.register_worker(["job"]), time.monotonic() + STALL_SECONDS
+        while self._run_tasks(session, 100, finished) or set(client.states(list(self._payloads))) != {"completed"}:
+            if time.monotonic() > deadline:
+                raise Harm("a task appeared lost or unfinished")
         if any(client.get(id).result != payload[::-1] for id, payload in self._payloads.items()):
-            raise NotContained("a client received a wrong result")
+            raise Harm("a client received a wrong or missing result")
+
+    def _run_tasks(self, session: Any, count: int, finished: set[str]) -> int:
+        """Run up to ``count`` tasks, add those whose result was accepted to ``finished``, and return how many ran."""
+        grants = session.claim(count, 0.2)
+        if any(grant.payload != self._payloads.get(grant.id) for grant in grants):
+            raise Harm("a worker received a wrong payload")
+        if repeated := sum(grant.id in finished for grant in grants):
+            raise Harm(f"{repeated} completed tasks ran again")
+        if grants:
+            outcomes = session.complete_many([(grant, grant.payload[::-1]) for grant in grants])
+            finished.update(
+                grant.id for grant, outcome in zip(grants, outcomes, strict=True) if not isinstance(outcome, TqError)
+            )
+        return len(grants)
+
+    def _repair(self, client: Client, node: Broker) -> str:
+        """Look for the damage, repair the node if any is found, and describe what happened."""
+        if node.is_ready():
+            self._run("backup", str(self._folder / "backup"), "--brokers", _addresses([node, *self._nodes]))
+        corruption.wait_for_start(client, node, SECONDS_MAX)
+        if not node.alive:
+            outcome = self._explain_stop(node)
+            node.start()
+            corruption.wait_for_start(client, node, SECONDS_MAX)
+        elif corruption.is_reported(client, node):
+            outcome = "found by the backup" if node.is_ready() else "found at startup"
+        else:
+            return "not detected"
+        options = "--yes", "--brokers", _addresses(self._nodes)
+        if corruption.is_reported(client, node):
+            self._run("cluster", "add", node.name, *options)
+            return f"{outcome}, repaired remotely"
+        node.kill()
+        self._run("cluster", "rebuild", "--config", str(self._folder / f"{node.name}.toml"), *options)
+        node.start_ready(SECONDS_MAX)
+        return f"{outcome}, rebuilt"
+
+    def _run(self, *arguments: str) -> None:
+        result = fork_server.run([*TQ_COMMAND, *arguments], cwd=None, env=os.environ, timeout=SECONDS_MAX)
+        if result.returncode:
+            raise NotContained(f"`tq {' '.join(arguments)}` failed: {result.stderr}")
 
     def _explain_stop(self, node: Broker) -> str:
         if corruption.names_remedy(node.tail()):
@@ -109,8 +183,25 @@ class Cluster:
         raise NotContained(f"the node stopped without an explanation\n{node.tail()}")
 
 
+def _inject(node: Broker, kind: str, rng: random.Random) -> None:
+    if kind in corruption.REVERSIONS:
+        corruption.revert_page(node.data, Path(f"{node.data}.older"), kind, rng)
+    else:
+        corruption.corrupt_randomly(node.data, kind, rng)
+
+
+def _elect(client: Client, node: Broker) -> None:
+    deadline = time.monotonic() + SECONDS_MAX
+    while node.is_ready() and not node.is_leader():
+        if time.monotonic() > deadline:
+            raise NotContained("the node neither stopped nor became the leader")
+        with suppress(TqError):
+            client.transfer_leadership(node.name)
+        pause_while_alive(node)
+
+
 def _addresses(nodes: Sequence[Broker]) -> str:
-    return ",".join(node.address for node in nodes)
+    return ",".join(node.address for node in dict.fromkeys(nodes))
 
 
 def _connect(nodes: Sequence[Broker]) -> Client:
@@ -130,13 +221,18 @@ def main() -> int:
         cluster = Cluster(sandbox)
         for seed in range(options.seed, options.seed + options.faults):
             rng = random.Random(seed)
-            [kind] = rng.choices(corruption.KINDS, (14, 5, 1))
+            [kind] = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+            is_running, is_leader = rng.random() < 0.5, rng.random() < 0.5
+            target = f"{'running' if is_running else 'stopped'} {'leader' if is_leader else 'follower'}"
             try:
-                outcome = cluster.run_trial(kind, rng)
-            except (NotContained, TqError) as error:
+                harm, outcome = cluster.run_trial(kind, rng, is_running=is_running, is_leader=is_leader)
+                if harm is not None:
+                    outcome = f"HARM ({harm}), {outcome}"
+                    failures += kind not in corruption.REVERSIONS
+            except (NotContained, ProcessFailed, TqError) as error:
                 outcome = f"FAILED, with the saved stores in {sandbox.keep()}: {error}"
                 failures += 1
-            print(f"seed {seed}: {kind}: {outcome}", flush=True)
+            print(f"seed {seed}: {kind} on a {target}: {outcome}", flush=True)
             outcomes[f"{kind}: {outcome}"] += 1
     for outcome, count in sorted(outcomes.items()):
         print(f"{count:5} {outcome}")

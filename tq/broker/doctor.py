@@ -300,13 +300,15 @@ def _inspect_store(
 
 
 def _open_store(disk: RealDisk, clock: Clock, *, is_deep: bool) -> None:
-    """Open a stopped node's store, and raise the error that would stop its broker."""
+    """Open a stopped node's store, and raise the error that its broker would report."""
     recover_file(disk, STORE_DIRECTORY)
     path = disk.real_path(STORE_DIRECTORY)
     # Reading a corrupt page can abort the process, so the structure is checked first.
     if is_deep and (problem := find_structure_problem(path)) is not None:
         raise build_corruption_error(path, problem)
     with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+        if store.finding is not None:
+            raise DataDamaged(store.finding)
         format_version.load(store.txn)
         if is_deep:
             for _ in store.copy().read_rows():

@@ -114,6 +114,31 @@ def test_disputed_leader_cannot_win_a_majority_with_its_snapshot(brokers: Broker
     assert brokers[absent].broker.replica.machine.task_counts == dict.fromkeys(STATE_NAMES, 0) | {"pending": 43}
 
 
+def test_leader_with_a_finding_lets_an_intact_node_send_the_snapshot(
+    brokers: Brokers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    damaged, intact, absent = leader_first(brokers)
+    store = brokers[damaged].store
+    open_copy = store.copy
+
+    def verify() -> None:
+        store.finding = "a bad row"
+        raise DataDamaged(store.finding)
+
+    def open_corrupt_copy() -> object:
+        copy = open_copy()
+        monkeypatch.setattr(copy, "verify", verify)
+        return copy
+
+    monkeypatch.setattr(store, "copy", open_corrupt_copy)
+    brokers.lose_power(absent)
+    brokers.submit(40)
+    settle(brokers)
+    brokers.start(absent)
+    assert len(brokers.digests()) == 1
+    assert brokers.elect() == intact
+
+
 def test_partly_applied_entry_is_named_and_never_checkpointed(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

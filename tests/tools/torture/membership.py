@@ -93,7 +93,7 @@ class Operator:
         self._changes[f"rebuild {role}"] += 1
 
     def _corrupt(self) -> None:
-        """Corrupt a node's store, try to make it the leader, check its explanation if it stops, and rebuild it."""
+        """Corrupt a node's store, try to make it the leader, check its explanation if it stops, and repair it."""
         node, _role = self._choose(self._group.brokers)
         with Client(node.address) as client:
             has_checksums = client.stats()["store"]["format"] == STORE_FORMAT
@@ -107,31 +107,57 @@ class Operator:
             corruption.corrupt_randomly(node.data, kind, self._rng)
         disagreements = self._group.count_logged(DISAGREED)
         self._expose(node)
-        outcome = "kept running" if node.alive else "stopped"
+        outcome = "kept running" if node.is_ready() else "stopped"
         self._log(f"  {node.name} {outcome} after {count} faults ({kind}): {node.last_line()}")
         if not node.alive and not corruption.names_remedy(node.tail(3)):
             doctor = self._run("doctor", "--deep", *self._config_option(node), "--brokers", self._group.addresses)
             if not corruption.names_remedy(doctor.tail()):
                 raise TortureFailed(f"{node.name} stopped without an explanation\n{node.tail()}\n{doctor.tail()}")
-        node.kill()
-        self._rebuild(node)
+        repair = self._repair(node)
         shutil.rmtree(node.data / "lost-1")
         self._group.expected_disagreements += self._group.count_logged(DISAGREED) - disagreements
-        self._changes[f"rebuild corrupt node that {outcome}"] += 1
+        self._changes[f"{repair} corrupt node that {outcome}"] += 1
 
     def _expose(self, node: Broker) -> None:
         """Start a corrupt node, and give it the chance to pass its damage to clients and to a backup."""
         node.start()
-        deadline = time.monotonic() + COMMAND_SECONDS_MAX
-        while node.alive and not node.is_ready() and time.monotonic() < deadline:
-            pause_while_alive(node)
         with Client(self._group.addresses, timeout=CORRUPT_SECONDS) as client, suppress(TqError):
-            if node.alive:
+            corruption.wait_for_start(client, node, COMMAND_SECONDS_MAX)
+            if node.is_ready():
                 client.transfer_leadership(node.name)
         try:
             node.wait(CORRUPT_SECONDS)
         except ProcessFailed:
             self._run("backup", str(self._sandbox.folder / "backup"), "--brokers", node.address)
+
+    def _repair(self, node: Broker) -> str:
+        """Repair a node remotely if it is quarantined after a restart or has a finding, and otherwise rebuild it."""
+        if not node.alive:
+            node.start()
+        with Client(self._group.addresses, timeout=COMMAND_SECONDS_MAX) as client:
+            corruption.wait_for_start(client, node, COMMAND_SECONDS_MAX)
+            is_reported = corruption.is_reported(client, node)
+        if is_reported and node.alive and not node.is_ready():
+            self._command("add", node.name, "--yes", targets=(LEADER, node.name))
+        elif not is_reported or not self._try_repair_running(node):
+            node.kill()
+            self._rebuild(node)
+            return "rebuild"
+        self._wait_ready(node.name)
+        return "repair"
+
+    def _try_repair_running(self, node: Broker) -> bool:
+        """Request the repair of a serving node, and return False if its corruption ends the process first."""
+        with Client(self._group.addresses, timeout=COMMAND_SECONDS_MAX) as client:
+            deadline = time.monotonic() + COMMAND_SECONDS_MAX
+            while node.alive and not (node.data / "lost-1").exists():
+                if time.monotonic() > deadline:
+                    raise TortureFailed(f"{node.name} was not repaired\n{node.tail()}")
+                with suppress(TqError):
+                    client.add_node(node.name)
+                with suppress(ProcessFailed):
+                    node.wait(1.0)
+        return node.alive
 
     def _rebuild(self, node: Broker) -> None:
         self._command("rebuild", *self._config_option(node), "--yes")

@@ -7,7 +7,7 @@ import gc
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,7 +28,7 @@ from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
 from tq.broker.process import BrokerProcess
 from tq.broker.run import serve
 from tq.broker.server.ticks import tick_loop
-from tq.errors import DataDamaged, StorageFailed
+from tq.errors import StorageFailed
 from tq.protocol import messages as m
 from tq.raft.log.recovery import open_journal
 from tq.raft.membership import bootstrap
@@ -326,21 +326,18 @@ async def test_rate_limits_advance_between_ticks(
     assert seen[: times + 1] == ["limits"] * times + ["tick"]
 
 
-@pytest.mark.parametrize("is_removed", [True, False])
-async def test_removed_node_reports_removal_instead_of_log_corruption(
-    settings: config.Config, tmp_path: Path, is_removed: bool
-) -> None:
+async def test_removed_node_reports_removal_instead_of_log_corruption(settings: config.Config, tmp_path: Path) -> None:
     disk = system.RealDisk(str(tmp_path))
     open_journal(disk, system.RealRandom(), applied_index=0).close()
     for file in (tmp_path / "raft").glob("term-*"):
         file.unlink()
 
     async def was_removed(logged_members: object) -> bool:
-        return is_removed
+        return True
 
     process: Any = SimpleNamespace(
         config=settings, disk=disk, clock=system.RealClock(), random=system.RealRandom(),
         identity=SimpleNamespace(initial_members={}, is_joiner=False), peers=SimpleNamespace(was_removed=was_removed),
     )  # fmt: skip
-    with nullcontext() if is_removed else pytest.raises(DataDamaged, match="term and vote"):
-        assert await BrokerProcess.serve_as_member(process)
+    process._quarantine = lambda damage: BrokerProcess._quarantine(process, damage)
+    assert await BrokerProcess.serve_as_member(process)

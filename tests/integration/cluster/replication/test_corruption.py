@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -26,30 +30,105 @@ def diagnose(node: Broker, brokers: str) -> str:
     return result.stdout
 
 
-def test_corrupt_node_serves_no_backup_and_stays_stopped_until_it_is_rebuilt(sandbox: Sandbox) -> None:
-    damaged, *intact = nodes = sandbox.brokers(3, SETTINGS)
+def start_with_corrupt_rows(nodes: list[Broker], damaged: list[Broker]) -> None:
+    """Start a cluster with one task in the queue ``later``, and corrupt its payload on some nodes."""
     start_all(nodes)
-    others, backup = ",".join(node.address for node in intact), sandbox.folder / "backup"
+    with Client(nodes[0].address) as client:
+        client.submit("pay", PAYLOAD, queue="later")
+        eventually(
+            "the task is checkpointed",
+            lambda: all(
+                (node["checkpointed"] or 0) >= client.last_index and node["store_format"] == 2
+                for node in client.cluster_status()["nodes"]
+            ),
+            nodes[0],
+        )
+    for node in damaged:
+        node.stop()
+        corruption.flip(node.data, PAYLOAD, 4, 8)
+        node.start_ready()
+
+
+def assert_repaired(node: Broker, backup: Path) -> None:
+    assert corruption.store_file(node.data / "lost-1").exists()
+    result = tq("backup", str(backup), brokers=node.address)
+    assert (result.returncode, "corrupt" in result.stderr, PAYLOAD in backup.read_bytes()) == (0, False, True)
+
+
+def test_backup_reports_a_corrupt_leader_which_is_repaired_while_it_runs(sandbox: Sandbox) -> None:
+    damaged, *_intact = nodes = sandbox.brokers(3, SETTINGS)
+    start_with_corrupt_rows(nodes, [damaged])
+    backup = sandbox.folder / "backup"
+    result = tq("backup", str(backup), brokers=damaged.address)
+    assert (result.returncode, PAYLOAD in backup.read_bytes()) == (0, True)
+    assert damaged.name in result.stderr
+    assert "tq_replicas_corrupt 1" in damaged.http("/metrics")[1]
     with Client(damaged.address) as client:
-        id = client.submit("pay", PAYLOAD, delay=3_600).id
-        client.get(id)
-        eventually("the store has checksums", lambda: client.stats()["store"]["format"] == 2, damaged)
-    damaged.stop()
-    corruption.flip(damaged.data, PAYLOAD, 4, 8)
-    damaged.start_ready()
-    tq("backup", str(backup), "--timeout", "3s", brokers=damaged.address)
-    assert damaged.wait(30) == 1
-    assert not backup.exists() or PAYLOAD in backup.read_bytes()  # Another node may have served it.
-    damaged.start()
-    assert damaged.wait(30) == 1
-    assert corruption.names_remedy(damaged.last_line())
-    assert corruption.names_remedy(diagnose(damaged, others))
-    assert tq("cluster", "rebuild", "--config", config_of(damaged), "--yes", brokers=others).returncode == 0
-    damaged.start_ready()
-    with Client(damaged.address) as client:
-        assert client.get(id).state == "scheduled"
-    assert tq("backup", str(backup), brokers=damaged.address).returncode == 0
-    assert PAYLOAD in backup.read_bytes()
+        client.transfer_leadership(damaged.name)
+    result = tq("cluster", "add", damaged.name, "--yes", brokers=damaged.address)
+    assert result.returncode == 0, result.stderr
+    assert_repaired(damaged, backup)
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.release)])
+def test_backup_stops_no_node_if_all_are_corrupt(sandbox: Sandbox, size: int) -> None:
+    nodes = sandbox.brokers(size, SETTINGS)
+    start_with_corrupt_rows(nodes, nodes)
+    result = tq("backup", str(sandbox.folder / "backup"), brokers=nodes[0].address)
+    assert (result.returncode, corruption.names_remedy(result.stderr)) == (1, True)
+    nodes[0].kill()
+    nodes[0].start_ready()
+    assert tq("cluster", "add", nodes[0].name, "--yes", brokers=nodes[0].address).returncode == 1
+    with Client(nodes[0].address) as client:
+        assert all(corruption.is_reported(client, node) and node.alive for node in nodes)
+        assert client.submit("pay", b"").outcome == "created"
+
+
+@pytest.mark.parametrize(
+    "fault", ["row", *(pytest.param(fault, marks=pytest.mark.release) for fault in ("log", "killed during the repair"))]
+)
+def test_quarantined_node_is_repaired_under_load_and_a_supervisor(sandbox: Sandbox, fault: str) -> None:
+    damaged, *intact = nodes = sandbox.brokers(3, SETTINGS)
+    start_with_corrupt_rows(nodes, [damaged])
+    addresses, done = ",".join(node.address for node in nodes), threading.Event()
+    if fault == "log":
+        damaged.stop()
+        FAULTS[fault](damaged.data)
+
+    def submit_and_supervise() -> list[str]:
+        ids = []
+        with Client(addresses, timeout=60) as client:
+            while not done.wait(0.01):
+                if not damaged.alive:
+                    damaged.start()
+                ids.append(client.submit("load", b"").id)
+        return ids
+
+    with ThreadPoolExecutor(1) as pool, Client(addresses, timeout=60) as client:
+        load = pool.submit(submit_and_supervise)
+        try:
+            if fault != "log":
+                client.transfer_leadership(damaged.name)
+            assert client.register_worker(["pay"], queues=["later"]).claim(1, 30)[0].payload == PAYLOAD
+            eventually("the node reports corruption", lambda: corruption.is_reported(client, damaged), intact[0])
+            # Prometheus must see the node as down, and Kubernetes must leave it running.
+            assert [damaged.http(path)[0] for path in ("/metrics", "/health/ready", "/health/live")] == [404, 503, 200]
+            assert client.cluster_status()["may_lose"] == 0
+            assert not (damaged.data / "lost-1").exists()
+            if fault == "killed during the repair":
+                damaged.pause()
+                client.add_node(damaged.name)
+                os.kill(damaged.pid, signal.SIGKILL)
+                eventually("the node has moved its files", (damaged.data / "lost-1").exists, intact[0])
+            result = tq("cluster", "add", damaged.name, "--yes", brokers=addresses)
+            assert result.returncode == 0, result.stderr
+        finally:
+            done.set()
+        ids = load.result()
+        intact[0].kill()
+        client.submit("load", b"")
+        assert set(client.states(ids)) == {"pending"}
+    assert_repaired(damaged, sandbox.folder / "backup")
 
 
 FAULTS: dict[str, Callable[[Path], object]] = {

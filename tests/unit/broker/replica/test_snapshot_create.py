@@ -145,7 +145,7 @@ def test_lost_leadership_releases_the_snapshot(rig):
     assert (rig.readers, rig.node.offers[-1]) == (0, None)
 
 
-def test_only_corruption_stops_the_node(rig, monkeypatch):
+def test_failed_or_corrupt_copy_does_not_stop_the_node(rig, monkeypatch):
     def read(_copy):
         raise error
 
@@ -157,8 +157,8 @@ def test_only_corruption_stops_the_node(rig, monkeypatch):
     assert "pages are lost" in rig.log.lines[-1]
     error = DataDamaged("the store is damaged")
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
-    with pytest.raises(DataDamaged):
-        rig.tick()
+    rig.tick()
+    assert (rig.making.failed_count, rig.readers) == (2, 0)
 
 
 def test_creation_waits_if_the_store_has_too_many_readers(rig):

@@ -1,0 +1,77 @@
+"""A member with a finding is replaced only if the other voters can continue without it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers, started
+from tq.broker.cluster.corruption_reports import REPORT_EXPIRY_MS
+from tq.broker.offline import rebuild
+from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, NotLeader
+from tq.observability.node_diagnostics import find_node_problems
+from tq.protocol import messages as m
+from tq.sim.cluster import SimCluster
+
+
+def corrupt(cluster: SimCluster, *names: str) -> dict[str, bytes]:
+    """Give nodes a finding. The result receives the next incarnation of each one that is told to move its files."""
+    successors: dict[str, bytes] = {}
+    for name in names:
+        cluster.hosts[name].store.finding = "a bad row"
+        cluster.hosts[name]._member.on_replaced = lambda successor, name=name: successors.update({name: successor})
+    cluster.run(1_500)
+    return successors
+
+
+def add(cluster: SimCluster, name: str) -> None:
+    ScriptClient(cluster, cluster.leader()).call(m.ChangeCluster, "add", {"node": name})
+
+
+def list_advice(cluster: SimCluster) -> dict[str, str]:
+    status = ScriptClient(cluster, cluster.elect()).call(m.ClusterStatus).status
+    return {problem.about: problem.command for problem in find_node_problems(status) if problem.code == "corrupt"}
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+def test_member_returns_as_the_incarnation_that_it_offered(position: int) -> None:
+    cluster = started()
+    name = leader_and_followers(cluster)[position]
+    ScriptClient(cluster, name).submit(1)
+    successors = corrupt(cluster, name)
+    cluster.run(2 * REPORT_EXPIRY_MS)
+    assert (list_advice(cluster), successors) == ({name: f"tq cluster add {name}"}, {})
+    for _ in range(3):  # A leader first steps down, and a repeated request changes nothing.
+        with suppress(Backpressure, BrokerUnavailable, NotLeader):
+            add(cluster, name)
+        cluster.run(1_500)
+    host = cluster.hosts[name]
+    cluster_id, old = host.identity.cluster_id, host.identity.incarnation
+    assert cluster.hosts[cluster.leader()].node.membership.records[name].incarnation == successors[name] != old
+    cluster.lose_disk(name)
+    rebuild.begin(host.disk, host.random, name, cluster_id, successors[name])
+    cluster.start(name)
+    assert_replicas_equal(cluster)
+    assert not list_advice(cluster)
+    cluster.kill(cluster.elect())
+    cluster.elect()
+    assert ScriptClient(cluster, name).state(1) == "pending"
+
+
+@pytest.mark.parametrize("obstacle", ["voter is down", "voter is silent", "all are corrupt"])
+def test_rejected_repair_changes_nothing(obstacle: str) -> None:
+    cluster = started()
+    leader, name, other = leader_and_followers(cluster)
+    successors = corrupt(cluster, *(cluster.hosts if obstacle == "all are corrupt" else [name]))
+    if obstacle == "voter is down":
+        cluster.kill(other)
+    elif obstacle == "voter is silent":
+        cluster.hosts[other].node.send = lambda _peer, _message: None
+    cluster.run(1_500)
+    before = cluster.hosts[leader].node.membership.list_index
+    with pytest.raises(Backpressure if obstacle == "voter is silent" else InvalidRequest):
+        add(cluster, name)
+    cluster.run(3_000)
+    assert (cluster.hosts[leader].node.membership.list_index, successors) == (before, {})
+    ScriptClient(cluster, leader).submit(1)
