@@ -62,8 +62,9 @@ class Cluster:
             }
             session = client.register_worker(["job"])
             self._finished: set[str] = set()
-            self._run_tasks(session, FINISHED // 2, self._finished)
-            self._wait_for_checkpoints(client)
+            for _ in range(5):  # The store reuses pages only after several commits.
+                self._run_tasks(session, FINISHED // 10, self._finished)
+                self._wait_for_checkpoints(client)
             for node in self._nodes:
                 node.pause()
                 shutil.copytree(node.data / "store", f"{node.data}.older/store")

@@ -49,7 +49,7 @@ def test_member_returns_as_the_incarnation_that_it_offered(position: int) -> Non
     host = cluster.hosts[name]
     cluster_id, old = host.identity.cluster_id, host.identity.incarnation
     assert cluster.hosts[cluster.leader()].node.membership.records[name].incarnation == successors[name] != old
-    cluster.lose_disk(name)
+    host.lose_disk()
     rebuild.begin(host.disk, host.random, name, cluster_id, successors[name])
     cluster.start(name)
     assert_replicas_equal(cluster)

@@ -31,6 +31,8 @@ PART_ATTEMPTS_MAX: Final = 5
 """How often to request one chunk. A request can time out while the broker waits for its disk."""
 LEADER_TIMEOUT_S: Final = 5.0
 """How long to wait for a leader to confirm the latest state."""
+UNUSED_QUEUE: Final = "tq-backup-unused"
+"""Listing this queue reads no task. Reading a corrupt one would stop the leader."""
 
 File = Annotated[
     Path,
@@ -278,7 +280,7 @@ def _sync_with_leader(client: Client) -> None:
         BrokerUnavailable: no member of the cluster can be reached.
     """
     try:
-        client.list(limit=1, linearizable=True, timeout=LEADER_TIMEOUT_S)
+        client.list(queue=UNUSED_QUEUE, limit=1, linearizable=True, timeout=LEADER_TIMEOUT_S)
     except (BrokerUnavailable, NotLeader) as error:
         # If the request was never even sent, no broker is reachable, so no backup is possible either.
         if isinstance(error, BrokerUnavailable) and not error.detail.get("sent"):
