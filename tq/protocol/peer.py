@@ -30,6 +30,8 @@ far."""
 FINGERPRINT: Final = "cluster_fingerprint"  # in the detail of the error for a HELLO without a required API key
 PING_AFTER_MS: Final = 5_000  # the silence after which a broker with requests in flight is pinged
 IDLE_PING_AFTER_MS: Final = 60_000  # the same without requests, so that the broker does not close the connection
+POLLING_PING_AFTER_MS: Final = 2_000  # the least time between pings while only long polls are in flight
+PATIENCE_MS: Final = 30_000  # how long a longer silence is tolerated after a broker was abandoned
 LONG_IDLE_MS: Final = 10_000  # after this idle time, a NAT or load balancer may have dropped the connection
 RESUMED_PING_AFTER_MS: Final = 500  # replaces PING_AFTER_MS after a long idle time
 LATE_POLL_MS: Final = 100  # a poll that is this late suggests that the process was paused
@@ -111,7 +113,9 @@ class Keepalive:
 
     def __init__(self, ping_after_ms: int) -> None:
         """``ping_after_ms`` is how long a broker that owes a reply may stay silent before it is pinged."""
-        self.ping_after_ms = ping_after_ms
+        self.ping_after_ms = self._initial_ping_after_ms = ping_after_ms
+        self._patient_until_ms = 0
+        self.is_polling = False  # Whether only long polls are in flight, so that silence is expected.
         self.silent_since_ms = 0  # When data last arrived, or when the broker began to owe a reply if that is later.
         self.ping_sent_ms: int | None = None  # When the unanswered ping was sent, if there is one.
         # Whether the pending request is the first after a long idle time. A NAT or load balancer may have dropped the
@@ -123,13 +127,21 @@ class Keepalive:
         self.silent_since_ms = now_ms
         self.ping_sent_ms = None
         self.is_after_long_idle = False
+        if now_ms >= self._patient_until_ms:
+            self.ping_after_ms = self._initial_ping_after_ms
+
+    def on_abandoned(self, now_ms: int) -> None:
+        """Tolerate twice the silence for a while. The broker may only be busy, and each resend adds to its load."""
+        self.ping_after_ms = min(2 * self.ping_after_ms, PING_AFTER_MS)
+        self._patient_until_ms = now_ms + PATIENCE_MS
 
     def on_busy(self, now_ms: int) -> None:
-        """Record that a request was sent on an idle connection, so that the broker's silence counts from now.
+        """Record that a request was sent while no reply was due, so that the broker's silence counts from now.
 
         ``now_ms`` is when the request was created, which can precede the last data received. After a long idle time, a
         NAT may have dropped the connection, so that case is noted and gets shorter timeouts.
         """
+        self.is_polling = False
         self.is_after_long_idle = now_ms - self.silent_since_ms >= LONG_IDLE_MS
         self.silent_since_ms = max(self.silent_since_ms, now_ms)
 
@@ -145,6 +157,8 @@ class Keepalive:
         """Return when to call ``poll`` if nothing arrives. ``is_busy`` means that requests are in flight."""
         if self.ping_sent_ms is not None:
             return self.ping_sent_ms + PING_TIMEOUT_FACTOR * self._interval_ms
+        if is_busy and self.is_polling:
+            return self.silent_since_ms + max(self.ping_after_ms, POLLING_PING_AFTER_MS)
         return self.silent_since_ms + (self._interval_ms if is_busy else IDLE_PING_AFTER_MS)
 
     def poll(self, now_ms: int, *, is_busy: bool = True) -> Liveness:
