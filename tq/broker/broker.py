@@ -169,12 +169,14 @@ class Broker:
         self._relay_deadline_s = None
         if self._relayed_with_requests:
             self._serve_relayed()
+        self.dispatcher.admission.admit_waiting()
         self.replica.chunked_replies.run_once()
         if self.unflushed:
             self.flush()
         # True means that a command was rejected, so there is an error response to send.
         if self.leadership.proposer.before_turn():
             self.flush()
+        self.dispatcher.admission.renew_shares()
 
     def on_committed(self, entries: Sequence[LogEntry]) -> None:
         """Apply committed entries and send the resulting responses."""
@@ -200,6 +202,7 @@ class Broker:
             # Only the leader holds subscriptions and the partial results of tasks, so respond to their waiting clients.
             self.dispatcher.pubsub.clear()
             self.dispatcher.streams.clear()
+            self.dispatcher.admission.renew_shares()  # The proposer has dropped its queue.
             self.flush()
 
     def on_reads(self, results: Sequence[ReadResult]) -> None:
@@ -264,6 +267,7 @@ class Broker:
         self.remote_nodes.comparison.run_once()
         self._resume_delivery()
         self.leadership.held_outcomes.tick()
+        self.dispatcher.admission.tick()
         if len(self.replica.waits) or len(self.replica.events):
             self.remote_nodes.reader_notices.send_if_due()
         self.deadlines.run_due()
@@ -356,7 +360,10 @@ class Broker:
         elif message.__class__ not in ROUTINE_REQUESTS:
             self.leadership.held_outcomes.on_read()
             self.remote_nodes.reader_notices.send_if_due()
-        self.dispatcher.dispatch(requester, message)
+        if isinstance(requester, Connection):
+            self.dispatcher.admission.handle(requester, message)
+        else:
+            self.dispatcher.dispatch(requester, message)
 
     def on_connection_rejected(self) -> None:
         """Count a connection that was rejected before its HELLO succeeded."""
@@ -419,6 +426,7 @@ class Broker:
             and self.leadership.proposer.is_idle
             and self.remote_nodes.relay.is_idle
             and not self.replica.chunked_replies
+            and not self.dispatcher.admission
         )
 
     @property

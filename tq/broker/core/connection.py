@@ -90,6 +90,9 @@ class Connection:
         self.is_relayed = False  # The client is connected to another node.
         self.is_crowded = False  # The broker was close to its connection limit when it admitted this client.
         self.has_sent_request = False  # Any request other than HELLO and PING.
+        self.is_worker = False  # The client has claimed tasks or sent a heartbeat.
+        self.is_paused = False  # No further requests are read until ``resume``.
+        self.on_resume: Callable[[], object] | None = None  # Set by drivers that can stop reading.
         # Requests were read, but wait until other connections have been served.
         self.has_buffered_requests = False
         # The clock that limits how long this connection's requests are handled in a row.
@@ -109,6 +112,15 @@ class Connection:
         # The unwritten replies that lease tasks to a worker, as (value of ``_sent_bytes`` once the reply is written,
         # session, grants).
         self._unsent_grants: deque[tuple[int, bytes, list[Any]]] = deque()
+
+    def pause(self) -> None:
+        """Stop reading requests, if the driver can. A relayed connection shares its socket, so it cannot be paused."""
+        self.is_paused = self.on_resume is not None
+
+    def resume(self) -> None:
+        if self.is_paused and self.on_resume is not None:
+            self.is_paused = False
+            self.on_resume()
 
     # ---- output ------------------------------------------------------------------------------------
 
@@ -274,6 +286,7 @@ class Connection:
             self.before_close()
         # These callbacks refer to this connection, and the broker rarely collects reference cycles.
         self.admit = self.on_write_blocked = self.before_close = None
+        self.resume()  # The reader must notice that the connection is closed.
         self._sink.close()
         self._unsent.clear()
         self._unsent_bytes = 0

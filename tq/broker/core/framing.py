@@ -36,11 +36,12 @@ def receive_data(broker: RequestHandler, connection: Connection, data: bytes) ->
 def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> bool:
     """Handle the complete requests in a connection's input buffer. Return False at the end of the stream.
 
-    A few bytes of requests can ask for gigabytes of output or minutes of work, so this returns early in two cases:
+    A few bytes of requests can ask for gigabytes of output or minutes of work, so this returns early in three cases:
 
     - The client has more than ``READ_PAUSE_BYTES`` of unread output. Call this again when that output is written.
     - The requests have taken ``TURN_S`` seconds. ``has_buffered_requests`` is then set. Call this again after other
       connections have been served.
+    - The connection was paused. ``has_buffered_requests`` is then set too. Call this again when it is resumed.
     """
     protocol, deadline_s = connection.protocol, 0.0
     connection.has_buffered_requests = False
@@ -65,7 +66,7 @@ def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> 
         now_s = connection.now_s()
         # The time limit starts after the first request.
         deadline_s = deadline_s or now_s + TURN_S
-        if now_s > deadline_s:
+        if now_s > deadline_s or connection.is_paused:
             connection.has_buffered_requests = True
             break
     broker.flush()

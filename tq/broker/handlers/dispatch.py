@@ -49,6 +49,7 @@ from tq.broker.handlers.signals import SignalHandlers
 from tq.broker.handlers.values import ValueHandlers
 from tq.broker.handlers.workers import WorkerHandlers
 from tq.broker.handlers.writes import WriteHandlers
+from tq.broker.leader.admission import Admission
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.pubsub import PubSub
 from tq.broker.replica.replica import Replica
@@ -67,6 +68,7 @@ class Dispatcher:
     Attributes:
         is_stopping: Whether the broker is shutting down, and rejects all requests.
         held: The requests that are waiting for a leader.
+        admission: The requests that are waiting because this node is overloaded.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Dispatcher:
         config, router, clock, deadlines = context.config, context.router, context.clock, context.deadlines
         self.is_stopping = False
         self.held = HeldRequests(clock, router.not_leader_error)
+        self.admission = Admission(context, leadership, self.dispatch)
         self._router = router
         self._relay = remote_nodes.relay
         self._log_rejection = authenticator.log_rejection
@@ -96,6 +99,7 @@ class Dispatcher:
         writes = WriteHandlers(
             replica,
             leadership,
+            self.admission,
             auditor,
             jobs,
             clock,

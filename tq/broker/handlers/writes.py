@@ -22,6 +22,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.handlers.bulk_jobs import JobHandlers, job_to_array
 from tq.broker.handlers.parent_task import can_retain_for
 from tq.broker.handlers.sliced_requests import propose_in_slices
+from tq.broker.leader.admission import Admission
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, DiskFull, InvalidRequest, NotDone, PayloadTooLarge, TqError, to_wire
@@ -53,6 +54,7 @@ class WriteHandlers:
 
     _replica: Replica
     _leadership: Leadership
+    _admission: Admission
     _auditor: Auditor
     _jobs: JobHandlers
     _clock: Clock
@@ -106,7 +108,7 @@ class WriteHandlers:
         if rejected or secret_errors:
             self._submit_with_rejections(requester, message, {**secret_errors, **rejected}, redact_items)
             return
-        started_s = self._clock.monotonic_s()
+        started_s = self._clock.monotonic_s() - self._admission.waited_s
 
         def reply(result: Any, index: int) -> m.Message:
             self._submit_latency.observe(self._clock.monotonic_s() - started_s)

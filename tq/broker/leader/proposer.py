@@ -67,6 +67,7 @@ class Proposer:
         before_entry: Called just before an entry is formed. It may add commands.
         can_hold: Returns whether a command may wait for another command's entry.
         held_count: The number of such commands, which are at the front of the queue.
+        accepted_count: The number of commands that were ever queued.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Proposer:
         self._is_forming_entry = False
         self.can_hold: Callable[[Command], bool] = lambda _command: False
         self.held_count = 0
+        self.accepted_count = 0
         self._node = node
         self._format_gate = format_gate
         self._log_time = log_time
@@ -110,17 +112,27 @@ class Proposer:
             len(self._queue) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
             or self._queued_bytes + size > limits.PROPOSER_QUEUE_BYTES_MAX
         ):
-            self._rejected_count += 1
-            raise Backpressure(
-                "the broker is overloaded: it has reached its limit of pending requests. Send fewer requests at a time",
-                retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
-            )
+            raise self.reject()
+        self.accepted_count += 1
         self._queue.append((command, operations, size, done))
         self._queued_bytes += size
         if len(self._queue) == self.held_count + 1 and self._queued_bytes <= HELD_BYTES_MAX and self.can_hold(command):
             self.held_count += 1
         elif not self._is_forming_entry and len(self._pipeline.entries) < self._pipeline.entries_max:
             self._wake()
+
+    def reject(self) -> Backpressure:
+        """Count a request that is rejected because of overload, and return its error."""
+        self._rejected_count += 1
+        return Backpressure(
+            "the broker is overloaded: it has reached its limit of pending requests. Send fewer requests at a time",
+            retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
+        )
+
+    @property
+    def taken_count(self) -> int:
+        """The number of accepted commands that have left the queue."""
+        return self.accepted_count - len(self._queue)
 
     def held_commands(self) -> list[Command]:
         return [command for command, _operations, _size, _done in islice(self._queue, self.held_count)]

@@ -288,6 +288,8 @@ async def _read_requests(
 
     # The connection calls ``admit`` once its client has authenticated.
     connection.admit = admit
+    paused = trio.lowlevel.ParkingLot()
+    connection.on_resume = paused.unpark_all
     try:
         with trio.move_on_after(limits.HELLO_TIMEOUT_MS / 1000) as deadline:
             await trio.lowlevel.wait_readable(transport.socket)
@@ -298,6 +300,9 @@ async def _read_requests(
             early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, server.handshake_steps)
             connection.is_handshaking = False
             while not connection.is_closed:
+                if connection.is_paused:
+                    await paused.park()
+                    continue
                 # Reading is paused: requests are still buffered, or the client must first read its responses.
                 if connection.has_buffered_requests or connection.unsent_bytes > framing.READ_PAUSE_BYTES:
                     await (trio.lowlevel.checkpoint() if connection.has_buffered_requests else writer.idle.wait())

@@ -53,13 +53,13 @@ def test_relayed_clients_share_one_time_slice(monkeypatch):
     rig, sent = BrokerRig(), []
     broker = rig.broker
     monkeypatch.setattr(broker.remote_nodes.relay, "_send", lambda _peer, data: sent.append(data) or True)
-    ask = broker.dispatcher.dispatch
+    ask = broker.handle_request
 
     def slowly(requester, message):
         rig.clock.advance_ms(3)
         ask(requester, message)
 
-    monkeypatch.setattr(broker.dispatcher, "dispatch", slowly)
+    monkeypatch.setattr(broker, "handle_request", slowly)
     for rid in range(20):
         requests = encode(m.ListTasks(rid, {}, linearizable=True))
         broker.on_peer_message("n2", CHANNEL_FORWARD, cbor.dumps([REQUEST, bytes([rid % 2]), requests]))

@@ -163,7 +163,7 @@ def test_requests_in_flight_are_limited():
     refused = [rid for rid in rids if rid in peer.answers]
     assert refused == rids[limits.REQUESTS_IN_FLIGHT_MAX :]
     assert all(isinstance(peer.error(rid), Backpressure) for rid in refused)
-    for _ in range(5):
+    while not rig.broker.is_idle:
         rig.finish_sync()
     assert all(peer.answers[rid].items == [0] for rid in rids[: limits.REQUESTS_IN_FLIGHT_MAX])
 

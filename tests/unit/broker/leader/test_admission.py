@@ -1,0 +1,142 @@
+"""Under overload, workers are served first and submitters are slowed down."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.rig import SESSION, BrokerRig, Peer, complete, lease, task, task_id
+from tq import limits
+from tq.broker.core import framing
+from tq.broker.leader.admission import PAUSE_REQUESTS
+from tq.errors import Backpressure
+from tq.protocol import messages as m
+
+
+@pytest.fixture
+def rig() -> BrokerRig:
+    return BrokerRig()
+
+
+def flood(peer: Peer, count: int = 1_000, *, first: int = 1) -> list[int]:
+    return [peer.ask(m.SubmitTask, [task(number)]) for number in range(first, first + count)]
+
+
+def indexes(peer: Peer, rids: list[int]) -> list[int]:
+    """Return the log entry of each request. Raise if one was rejected."""
+    return [peer.reply(rid).index for rid in rids]
+
+
+def test_claim_and_outcome_overtake_a_flood_of_submissions(rig):
+    submitter, worker = rig.connect(), rig.connect()
+    session = worker.register()
+    submitter.submit(task(0))
+    (grant,) = worker.claim(session, 1)
+    submitter.submit(task(5_000))
+    submissions = flood(submitter)
+    work = [worker.ask(m.TaskResult, session, [complete(grant)]), worker.send_claim(session, 2)]
+    last = max(indexes(worker, work))
+    assert sum(index <= last for index in indexes(submitter, submissions)) < 250
+
+
+def test_large_batches_do_not_delay_a_claim(rig):
+    submitter, worker = rig.connect(room=limits.MIB), rig.connect()
+    session = worker.register()
+    before = submitter.submit(task(0)).index
+    for first in range(1, 5_000, 1_000):
+        submitter.ask(m.SubmitTask, [task(first + offset) for offset in range(1_000)])
+    while submitter.has_broker_input:
+        submitter.serve()
+    assert worker.reply(worker.send_claim(session, 1)).index <= before + 2
+
+
+def test_connections_take_turns(rig):
+    heavy, light = rig.connect(), rig.connect()
+    submissions = flood(heavy)
+    assert light.submit(task(0)).index <= min(indexes(heavy, submissions)) + 1 < rig.broker.applied_index
+
+
+def test_requests_keep_their_order_except_for_pings(rig):
+    peer = rig.connect()
+    rids = [*flood(peer, 500), peer.ask(m.CancelTask, [task_id(500)], 0)]
+    ping = peer.call(m.Ping)
+    assert ping.index < indexes(peer, rids)[0]
+    assert indexes(peer, rids) == sorted(indexes(peer, rids))
+    assert peer.state(task_id(500)) == "cancelled"
+
+
+def test_heartbeat_does_not_wait_behind_its_connections_submissions(rig):
+    worker = rig.connect()
+    session = worker.register()
+    worker.submit(task(0))
+    (grant,) = worker.claim(session, 1)
+    reconnected = rig.connect()
+    flood(reconnected, 500)
+    heartbeat = reconnected.ask(m.Heartbeat, session, [lease(grant)])
+    reconnected.serve()
+    reconnected.take()
+    assert reconnected.answers[heartbeat].lost == []
+
+
+def test_starting_fleet_delays_neither_submitters_nor_reconnecting_workers(rig):
+    types = [f"shop.tasks.job{number}" for number in range(300)]
+    fleet, submitter, worker = [rig.connect() for _ in range(60)], rig.connect(), rig.connect()
+    worker.call(m.RegisterWorker, SESSION, "old", types, ["default"])
+    rids = [peer.ask(m.RegisterWorker, b"%016d" % n, "new", types, ["default"]) for n, peer in enumerate(fleet)]
+    again = worker.ask(m.RegisterWorker, SESSION, "old", types, ["default"])
+    last = max(submitter.submit(task(1)).index, worker.reply(again).index)
+    assert sum(peer.reply(rid).index <= last for peer, rid in zip(fleet, rids, strict=True)) < 20
+
+
+def test_flooding_connection_is_not_read_until_its_requests_are_admitted(rig):
+    peer, resumed = rig.connect(), []
+    peer.connection.on_resume = lambda: resumed.append(True)
+    submissions = flood(peer, 200)
+    peer.serve()
+    assert len(rig.broker.dispatcher.admission) == PAUSE_REQUESTS
+    assert not resumed
+    while rig.passes.run_once():
+        pass
+    assert resumed
+    framing.handle_buffered_requests(rig.broker, peer.connection)
+    assert peer.reply(submissions[-1]).items == [0]
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("PROPOSER_QUEUE_COMMANDS_MAX", 300), ("PROPOSER_QUEUE_BYTES_MAX", 15_000)]
+)
+def test_requests_are_rejected_only_at_the_limit(rig, monkeypatch, limit, value):
+    monkeypatch.setattr(limits, limit, value)
+    peer = rig.connect()
+    submissions = flood(peer)
+    assert peer.reply(submissions[300]).items == [0]
+    assert isinstance(peer.error(submissions[-1]), Backpressure)
+    assert peer.reply(flood(peer, 300, first=2_000)[-1]).items == [0]
+
+
+def test_closed_connection_keeps_its_submissions_but_starts_no_wait(rig):
+    peer = rig.connect()
+    flood(peer, 300)
+    peer.ask(m.WaitTask, task_id(1), 30_000)
+    peer.serve()
+    peer.connection.close()
+    rig.settle()
+    assert rig.connect().state(task_id(300)) == "pending"
+    assert not len(rig.broker.replica.waits)
+
+
+def test_stopping_broker_responds_to_every_waiting_request(rig):
+    peer = rig.connect()
+    submissions = flood(peer, 500)
+    peer.serve()
+    rig.broker.stop()
+    assert peer.error(submissions[-1]).retryable
+    assert rig.broker.is_idle
+
+
+def test_submission_latency_includes_the_wait(rig):
+    peer = rig.connect()
+    flood(peer, 500)
+    peer.serve()
+    rig.clock.advance_ms(100)
+    rig.settle()
+    assert rig.broker.statistics.counters.submit_latency.as_dict()["sum"] == pytest.approx(50)
