@@ -123,7 +123,7 @@ def _build_parser() -> argparse.ArgumentParser:
         "scenarios",
         nargs="*",
         metavar="SCENARIO",
-        help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all except {' and '.join(ON_REQUEST_ONLY)})",
+        help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all except {', '.join(ON_REQUEST_ONLY)})",
     )
     parser.add_argument(
         "--output",

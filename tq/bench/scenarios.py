@@ -17,7 +17,7 @@ import attrs
 
 from tq import TaskSpec, limits
 from tq.bench import apply_cost as bench_apply_cost
-from tq.bench import failover, feature_costs, flow_control, host_info, many_tenants, steady_state
+from tq.bench import capacity, failover, feature_costs, flow_control, host_info, many_tenants, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
 from tq.bench.null_listener import NullListener
@@ -46,10 +46,11 @@ BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "flood")
 """Scenarios whose results do not depend on the cluster size."""
-ON_REQUEST_ONLY = ("limits", "tenants")
+ON_REQUEST_ONLY = ("capacity", "limits", "tenants")
 """Long scenarios, which run only if they are named."""
 SEPARATE_TABLES = ("features", "steady", *ON_REQUEST_ONLY)
 """Scenarios that have their own table in docs/reference/performance.md."""
+NO_CERTIFICATES = "requires certificates: run `pip install cryptography`"
 APP_TASKS = "tq.bench.app_tasks"
 STEADY_RETENTION = steady_state.Retention(finished_keep_tasks=100_000, tombstone_keep_ms=3_000)
 
@@ -65,6 +66,7 @@ class Scale:
         feature_tasks: The number of tasks for each feature.
         provider_seconds: How long the mock provider is called. Its limits apply per minute.
         kills: How often S7 kills the leader.
+        offered_rates: The points of the capacity curve, in tasks per second.
     """
 
     seconds: float = 10.0
@@ -78,6 +80,7 @@ class Scale:
     idle_seconds: float = 10.0
     provider_seconds: float = 180.0
     kills: int = 20
+    offered_rates: tuple[int, ...] = capacity.RATES
     nodes: int = 1
     retention: steady_state.Retention = STEADY_RETENTION
 
@@ -89,7 +92,7 @@ class Scale:
 FULL = Scale()
 QUICK = Scale(
     seconds=0.5, work_seconds=1.0, samples=20, backlog_tasks=2_000, memory_backlogs=(0, 1_000), drain_tasks=1_000, apply_tasks=500, feature_tasks=500,
-    idle_seconds=0.5, provider_seconds=2.0, kills=2, retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
+    idle_seconds=0.5, provider_seconds=2.0, kills=2, offered_rates=(250,), retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
 )  # fmt: skip
 
 Scenario = Callable[[Scale], Iterator[Measurement]]
@@ -427,6 +430,16 @@ def measure_steady_state(scale: Scale) -> Iterator[Measurement]:
     )  # fmt: skip
 
 
+def measure_capacity(scale: Scale) -> Iterator[Measurement]:
+    """Measure the tasks started per second as the rate of single submissions rises into overload."""
+    if not can_make_certificates():
+        yield Measurement("capacity", "Capacity curve", None, "/s", None, "higher", NO_CERTIFICATES)
+        return
+    yield from capacity.summarize(
+        [capacity.measure_rate(scale.nodes, rate, scale.seconds) for rate in scale.offered_rates]
+    )
+
+
 def measure_apply(scale: Scale) -> Iterator[Measurement]:
     """Measure the time per task that the state machine and the store take, without the broker, journal or network."""
     with bench_apply_cost.open_stores() as stores:
@@ -484,9 +497,7 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
     """Measure the cost of TLS and API keys by running each load on a plain and a secured cluster in turn."""
     prefix = "TLS and API key"
     if not can_make_certificates():
-        yield Measurement(
-            "tls", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
-        )
+        yield Measurement("tls", prefix, None, "/s", None, "higher", NO_CERTIFICATES)
         return
     seconds = min(scale.seconds, TLS_LOAD_SECONDS_MAX)
     short_scale = attrs.evolve(scale, work_seconds=min(scale.work_seconds, TLS_LOAD_SECONDS_MAX))
@@ -523,9 +534,7 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     """
     prefix = "Batches of 100 during a connection flood"
     if not can_make_certificates():
-        yield Measurement(
-            "flood", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
-        )
+        yield Measurement("flood", prefix, None, "/s", None, "higher", NO_CERTIFICATES)
         return
     count = int(FLOOD_PER_SECOND * scale.seconds)
     with (
@@ -637,5 +646,5 @@ def sum_rates(loads: Sequence[LoadResult]) -> float:
 SCENARIOS: dict[str, Scenario] = {
     "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog, "steady": measure_steady_state,
     "tls": measure_tls, "flood": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
-    "limits": measure_limits, "tenants": measure_tenants,
+    "capacity": measure_capacity, "limits": measure_limits, "tenants": measure_tenants,
 }  # fmt: skip

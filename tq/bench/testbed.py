@@ -163,7 +163,7 @@ class BenchCluster:
     # ---- workers -----------------------------------------------------------------------------------
 
     def start_workers(
-        self, count: int, concurrency: int, module: str = HANDLERS, arguments: Sequence[str] = ()
+        self, count: int, concurrency: int | None, module: str = HANDLERS, arguments: Sequence[str] = ()
     ) -> None:
         """Start ``tq worker`` processes with further ``arguments``, and wait until all have connected."""
         for _ in range(count):
@@ -171,8 +171,7 @@ class BenchCluster:
             worker = self.sandbox.worker(
                 self.addresses,
                 module,
-                "--concurrency",
-                str(concurrency),
+                *([] if concurrency is None else ["--concurrency", str(concurrency)]),
                 "--name",
                 name,
                 *arguments,

@@ -12,6 +12,7 @@ from pathlib import Path
 from tq import Client
 from tq.bench.processes import TQ_COMMAND, ProcessFailed
 from tq.bench.testbed import BenchCluster
+from tq.net.options import ConnectionOptions
 
 HOST = "127.0.0.1"
 NODE = "node"  # All nodes share one certificate, because they run on the same host.
@@ -46,6 +47,7 @@ class TlsBenchCluster(BenchCluster):
         file.write_text(key, "ascii")
         # The processes that the benchmark starts, such as workers, take their credentials from these variables.
         self.environ = {"TQ_CA_FILE": str(self._ca_file), "TQ_API_KEY_FILE": str(file)}
+        self.connection_options = ConnectionOptions(self.addresses, ca_file=self._ca_file, api_key=file)
         return Client(self.addresses, ca_file=self._ca_file, api_key=file)
 
 

@@ -1,0 +1,210 @@
+"""The capacity curve: how many tasks start per second, and how soon, at each rate of single submissions.
+
+The load resembles a fleet of web servers. Tasks with 1 KB of JSON arrive at random times, whether or not earlier ones
+have a response, and one default worker runs them. Latencies count from the planned arrival, so that a slow broker
+cannot hide its delays by slowing the generator down. Each rate gets a new cluster, with TLS and an API key.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+import random
+import selectors
+import socket
+import tempfile
+import time
+from array import array
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.bench.app_tasks import record_start, save_starts
+from tq.bench.measurements import Measurement, format_figure, get_percentile
+from tq.bench.processes import ProcessFailed
+from tq.bench.testbed import OVERTIME_SECONDS
+from tq.bench.tls_testbed import TlsBenchCluster
+from tq.client.core import IN_FLIGHT_MAX
+from tq.client.ids import IdGenerator
+from tq.model import task_spec
+from tq.net.options import ConnectionOptions
+from tq.protocol import messages as m
+from tq.protocol.connection import ClientConnection, State
+from tq.protocol.peer import ConnectionLost, build_hello, expect_hello_reply, receive_messages
+from tq.system import RealClock, RealRandom
+
+RATES: Final = (250, 1_000, 2_000, 3_000, 4_000, 5_000, 7_000, 10_000, 20_000)
+CONNECTIONS: Final = 64
+WARM_UP_SECONDS: Final = 0.5
+# A rate is sustained if 99% of the offered tasks are accepted and started within these times.
+SUBMIT_MS_MAX: Final = 50
+START_MS_MAX: Final = 100
+_ORDER: Final = json.dumps({f"field{number}": "x" * 36 for number in range(20)})
+
+
+@attrs.frozen
+class Point:
+    """The result of one offered rate. A percentile is infinite if too few tasks were accepted or started."""
+
+    rate: int
+    started_per_second: float
+    submit_p99_ms: float
+    start_p50_ms: float
+    start_p99_ms: float
+    rejected: int
+    elections: int
+    expired_leases: int
+
+    @property
+    def is_sustained(self) -> bool:
+        return not self.rejected and self.submit_p99_ms < SUBMIT_MS_MAX and self.start_p99_ms < START_MS_MAX
+
+    def describe(self) -> str:
+        latencies = {"submit p99": self.submit_p99_ms, "start p50": self.start_p50_ms, "start p99": self.start_p99_ms}
+        parts = [f"{name} {format_figure(ms)} ms" for name, ms in latencies.items() if ms < math.inf]
+        if self.start_p99_ms == math.inf:
+            parts.append("backlog grows")
+        faults = {"rejected": self.rejected, "elections": self.elections, "expired leases": self.expired_leases}
+        return ", ".join(parts + [f"{name}: {count:,}" for name, count in faults.items() if count])
+
+
+def summarize(points: Sequence[Point]) -> Iterator[Measurement]:
+    """Yield the peak, the sustained rate and the curve. ``points`` are in ascending order of their rates."""
+
+    def row(label: str, value: float | None, note: str) -> Measurement:
+        return Measurement("capacity", label, value, "/s", None, "higher", note, is_headline=True)
+
+    peak = max(points, key=lambda point: point.started_per_second)
+    yield row("Peak of tasks started", peak.started_per_second, f"{peak.rate:,} offered")
+    if sustained := [point for point in points if point.is_sustained]:
+        yield row("Highest sustained rate", sustained[-1].rate, sustained[-1].describe())
+    else:
+        yield row("Highest sustained rate", None, "no rate met the latency targets")
+    for point in points:
+        yield row(f"Tasks started, {point.rate:,} offered", point.started_per_second, point.describe())
+
+
+def measure_rate(nodes: int, rate: int, seconds: float) -> Point:
+    """Offer ``rate`` tasks per second to a new cluster. Raises ``ProcessFailed``."""
+    with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder, TlsBenchCluster(nodes, Path(folder)) as cluster:
+        cluster.start_workers(1, None, "tq.bench.app_tasks")
+        client, load = cluster.client, _Load(rate, seconds)
+        term = client.stats()["raft"]["term"]
+        try:
+            load.run(cluster.connection_options)
+        except (ConnectionLost, OSError) as error:
+            raise ProcessFailed(f"the load lost a connection: {error}\n{cluster.broker.tail()}") from error
+        path = Path(folder, "starts")
+        saving = client.submit(save_starts.name, bytes(path), priority=limits.PRIORITY_MAX)
+        client.wait(saving.id, timeout=OVERTIME_SECONDS)
+        times = array("d", path.read_bytes())
+        stats = client.stats()
+    starts = list(zip(times[::2], times[1::2], strict=True))
+    delays = [started_s - due_s for due_s, started_s in starts if load.is_measured(due_s)]
+    return Point(
+        rate,
+        started_per_second=sum(load.is_measured(started_s) for _due_s, started_s in starts) / seconds,
+        submit_p99_ms=load.percentile_ms(load.latencies, 0.99),
+        start_p50_ms=load.percentile_ms(delays, 0.5),
+        start_p99_ms=load.percentile_ms(delays, 0.99),
+        rejected=load.rejected,
+        elections=stats["raft"]["term"] - term,
+        expired_leases=stats["leases_expired"],
+    )
+
+
+class _Connection:
+    """A non-blocking connection that uses far less CPU time than a ``Client``, because the machine is shared."""
+
+    def __init__(self, options: ConnectionOptions) -> None:
+        assert options.tls is not None
+        address = options.addresses[0]
+        self.socket = options.tls.wrap(socket.create_connection(address, OVERTIME_SECONDS), address)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket.do_handshake()
+        self.in_flight: dict[int, float] = {}  # The planned arrival times, by request ID.
+        self._protocol = ClientConnection()
+        self._unsent = b""
+        self.send(build_hello("tq bench", options.read_auth()))
+        while self._protocol.state is not State.OPEN:
+            for message in self.receive()[:1]:
+                expect_hello_reply(message)
+        self.socket.setblocking(False)
+
+    @property
+    def has_capacity(self) -> bool:
+        return not self._unsent and len(self.in_flight) < IN_FLIGHT_MAX
+
+    def send(self, message: m.Message) -> None:
+        self._unsent = self._protocol.send(message)
+        self.flush()
+
+    def flush(self) -> None:
+        with suppress(BlockingIOError):
+            while self._unsent:
+                self._unsent = self._unsent[self.socket.send(self._unsent) :]
+
+    def receive(self) -> list[m.Message]:
+        try:
+            return list(receive_messages(self._protocol, self.socket.recv(limits.SOCKET_READ_BYTES)))
+        except BlockingIOError:  # Only part of a TLS record has arrived.
+            return []
+
+
+class _Load:
+    """Submits tasks at random times. A task whose connection is full counts as offered, but is never sent."""
+
+    def __init__(self, rate: int, seconds: float) -> None:
+        self.rejected = 0
+        self.latencies: list[float] = []
+        self._rate = rate
+        self._seconds = seconds
+        self._start_s = math.inf
+        self._offered = 0
+        self._ids = IdGenerator(RealClock(), RealRandom())
+
+    def is_measured(self, time_s: float) -> bool:
+        return self._start_s <= time_s < self._start_s + self._seconds
+
+    def percentile_ms(self, durations: list[float], share: float) -> float:
+        """Return a percentile of all offered tasks. Those without a duration count as infinitely slow."""
+        return 1000 * get_percentile(sorted(durations) + [math.inf] * (self._offered - len(durations)), share)
+
+    def run(self, options: ConnectionOptions) -> None:
+        with ExitStack() as stack, selectors.DefaultSelector() as selector:
+            connections = [_Connection(options) for _ in range(CONNECTIONS)]
+            for connection in connections:
+                selector.register(stack.enter_context(connection.socket), selectors.EVENT_READ, connection)
+            due_s, request_ids = time.monotonic(), itertools.count(1)
+            self._start_s = due_s + WARM_UP_SECONDS
+            # The load continues until the last measured task has had time to start.
+            while (now_s := time.monotonic()) < self._start_s + self._seconds + WARM_UP_SECONDS:
+                while due_s <= now_s:
+                    rid = next(request_ids)
+                    self._submit(connections[rid % CONNECTIONS], rid, due_s)
+                    due_s += random.expovariate(self._rate)
+                for key, _events in selector.select(due_s - time.monotonic()):
+                    self._read_responses(key.data)
+
+    def _submit(self, connection: _Connection, rid: int, due_s: float) -> None:
+        self._offered += self.is_measured(due_s)
+        if connection.has_capacity:
+            payload = f'{{"due_s":{due_s},"order":{_ORDER}}}'.encode()
+            spec = task_spec.Spec(self._ids.take(1)[0].to_bytes(limits.ID_BYTES), record_start.name, payload)
+            connection.in_flight[rid] = due_s
+            connection.send(m.SubmitTask(rid, [task_spec.encode(spec)]))
+
+    def _read_responses(self, connection: _Connection) -> None:
+        for message in connection.receive():
+            if isinstance(message, m.SubmitReply | m.ErrorReply) and message.rid is not None:
+                due_s = connection.in_flight.pop(message.rid)
+                if isinstance(message, m.ErrorReply) or message.items != [0]:
+                    self.rejected += 1
+                elif self.is_measured(due_s):
+                    self.latencies.append(time.monotonic() - due_s)
+        connection.flush()
