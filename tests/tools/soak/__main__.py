@@ -74,9 +74,10 @@ class Installation:
         worker = self._start(name, "tq", "worker", f"{__package__}.release")
         with Client(self._addresses, timeout=TIMEOUT_S) as client:
             client.wait(client.submit(name, queue=name).id, timeout=TIMEOUT_S)
-        if number % 3:
-            worker.stop(TIMEOUT_S)
-        worker.kill_group()
+            if number % 3:
+                worker.stop(TIMEOUT_S)
+            worker.kill_group()
+            client.cancel_where(queue=name)  # The hook may not have run, and its queue has no other worker.
         self._sandbox.processes.remove(worker)
 
     def measure(self) -> Sample:
@@ -114,7 +115,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.soak", description=__doc__)
     parser.add_argument("--minutes", type=int, default=60)
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1)
-    parser.add_argument("--rate", type=int, default=20, help="plain tasks per second, in addition to the features")
+    parser.add_argument("--rate", type=int, default=10, help="plain tasks per second, in addition to the features")
     options = parser.parse_args()
     if options.minutes < 4:
         parser.error("--minutes must be at least 4, because the test compares quarters of the run")

@@ -11,6 +11,7 @@ NOISE = {
     "memory_mb": (3, 0.03),
     "allocations": (10_000, 0.02),
     "objects": (100, 0.1),
+    "objects collections.Counter": (400, 0.1),  # The charts collect these histograms for a whole day.
     "descriptors": (4, 0.1),
     "threads": (4, 0.1),
     "series": (20, 0.1),
@@ -18,7 +19,7 @@ NOISE = {
     "disk_mb": (8, 0.15),
     "cpu_ms_per_round": (50, 0.5),
 }
-"""For each kind, the amount and the share that growth must both exceed."""
+"""For each kind or name, the amount and the share that growth must both exceed."""
 
 
 def find_growth(samples: Sequence[Sample]) -> list[str]:
@@ -31,7 +32,7 @@ def find_growth(samples: Sequence[Sample]) -> list[str]:
     for process, name in sorted(samples[-1]):
         values = [sample.get((process, name), 0) for sample in samples]
         before, after = values[-2 * quarter : -quarter], values[-quarter:]
-        amount, share = NOISE[name.split()[0]]
+        amount, share = NOISE.get(name) or NOISE[name.split()[0]]
         if all(pick(after) - pick(before) > max(amount, share * pick(before)) for pick in (min, max)):
             problems.append(f"{process}: {name} grew from {_format_range(before)} to {_format_range(after)}")
     return problems

@@ -14,12 +14,14 @@ from tests.tools.soak import celery_shop, shop
 from tq import BrokerUnavailable, Client, NotFound, TaskHandle, as_completed
 
 ROUND_S = 6
+TENANTS_PER_ROUND = 30  # This fills the caches of task templates and limit keys in a quarter of an hour.
 TIMEOUT_S = 300
 WEB_PATHS = ("tasks?limit=20", "queues", "workers", "failures", "cluster")
 
 
 def run_tasks(name: str) -> None:
     handles: list[TaskHandle] = [
+        *shop.bill.submit_many([(f"{name}.{tenant}",) for tenant in range(TENANTS_PER_ROUND)]),
         *shop.measure.submit_many([(name,)] * 3),
         shop.ping.options(delay=0.2, unique=name, tags=[name], headers={name: name}).submit(),
         shop.ping.options(idempotency_key=name, order_key=name).submit(),
