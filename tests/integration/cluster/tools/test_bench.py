@@ -130,3 +130,8 @@ def command_line(process: Path) -> str:
         return (process / "cmdline").read_text("utf-8", "replace")
     except (FileNotFoundError, ProcessLookupError):
         return ""  # The process has exited.
+
+
+def test_capacity_benchmark() -> None:
+    peak, _sustained, point = scenarios.SCENARIOS["capacity"](attrs.evolve(TINY, seconds=2))
+    assert 0 < point.value == peak.value < 2 * TINY.offered_rates[0]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 
 from tests.unit.broker.rig import SESSION, BrokerRig, Peer, complete, lease, task, task_id
+from tests.unit.broker.server.listener import running
 from tq import limits
 from tq.broker.core import framing
 from tq.broker.leader.admission import PAUSE_REQUESTS
@@ -140,3 +142,21 @@ def test_submission_latency_includes_the_wait(rig):
     rig.clock.advance_ms(100)
     rig.settle()
     assert rig.broker.statistics.counters.submit_latency.as_dict()["sum"] == pytest.approx(50)
+
+
+def test_slow_disk_gets_larger_entries(rig, monkeypatch):
+    slow = attrs.evolve(rig.node.statistics(), sync_p50_ms=100)
+    monkeypatch.setattr(rig.node, "statistics", lambda: slow)
+    peer = rig.connect()
+    submissions = flood(peer)
+    peer.serve()
+    rig.tick()
+    assert len(set(indexes(peer, submissions))) == 1
+
+
+async def test_listener_resumes_a_paused_connection():
+    async with running() as run:
+        client, rids = await run.connect(), range(10, 1_000)
+        await client.stream.send_all(b"".join(client.protocol.send(m.SubmitTask(rid, [task(rid)])) for rid in rids))
+        for rid in rids:
+            assert (await client.answer(rid)).items == [0]
