@@ -87,9 +87,9 @@ groups:
           summary: "{{ $value }} API keys in use at {{ $labels.job }} expire within 14 days"
           description: "`tq cluster-status` lists the keys. Replace them before their clients are rejected."
 
-      - alert: TqTasksWait # ignores paused queues, and queues whose pending tasks are all blocked
+      - alert: TqTasksWait # ignores Celery's notices, paused queues, and queues whose pending tasks are all blocked
         expr: >
-          max by (job, queue) (tq_queue_oldest_ready_seconds) > 600
+          max by (job, queue) (tq_queue_oldest_ready_seconds{queue!="celery.notices"}) > 600
           unless on (job, queue) max by (job, queue) (tq_queue_paused) == 1
           unless on (job, queue) (tq_tasks_blocked >= on (job, instance, queue) sum by (job, instance, queue) (tq_tasks_pending))
         for: 5m
@@ -115,6 +115,16 @@ groups:
         annotations:
           summary: "The limit {{ $labels.name }} is paused most of the time"
           description: The provider keeps rejecting calls, or an operator paused the limit. Run `tq limits show {{ $labels.name }}`, and lower its value if necessary.
+
+      - alert: TqScheduleBlocked # ignores suspended runs and paused queues
+        expr: >
+          max by (job, queue, schedule) (tq_schedule_blocked_seconds{state!="waiting"}) > 6 * 3600
+          unless on (job, queue) max by (job, queue) (tq_queue_paused) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Schedule {{ $labels.schedule }} is blocked by a run that is {{ $value | humanizeDuration }} old"
+          description: "`tq doctor` names the run. If it hangs, cancel it and give the task a timeout."
 
       - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
         expr: max by (job, queue) (tq_tasks_paused) > 0

@@ -178,8 +178,18 @@ class QueueSettingsView(TypedDict):
     wait_max_ms: NotRequired[int]
 
 
+class BlockedScheduleView(TypedDict):
+    """A schedule that did not start a due run because an earlier one is unfinished. Clients pass it on as JSON."""
+
+    name: str
+    run: str  # The ID of the unfinished run.
+    state: str
+    age: float  # The seconds since that run was submitted.
+    is_repeated: bool  # Whether several runs have become due since then.
+
+
 class BlockedView(TypedDict, total=False):
-    """The fields of a queue that has blocked tasks or batches (see ``tq/statemachine/blockers/counts.py``)."""
+    """The fields of a queue that has batches, or blocked tasks or schedules (see ``tq/statemachine/blockers/``)."""
 
     blocked: int
     oldest_blocked_id: bytes
@@ -188,6 +198,7 @@ class BlockedView(TypedDict, total=False):
     oldest_stalled_age_ms: int
     ready_calls: int
     running_calls: int
+    blocked_schedules: list[BlockedScheduleView]
 
 
 class QueueView(BlockedView):

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.status import ClusterStatus
+from tq.model.views import BlockedScheduleView
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
 from tq.util.quantities import pluralize
@@ -22,11 +23,13 @@ from tq.util.time_format import format_rough_duration
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
-    "blocked", "limited", "replicas_disagree", "failing_worker", "rejected",
+    "blocked", "limited", "schedule_blocked", "replicas_disagree", "failing_worker", "rejected",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
 """If a served queue's oldest pending task has waited longer than this, there are too few workers."""
+BLOCKING_RUN_AGE_MAX_S: Final = 6 * 3600.0
+"""If a run that blocks its schedule is older than this, even one skip is a problem, as in ``TqScheduleBlocked``."""
 URGENT_WEIGHT: Final = 100
 """When ranking problems, a task with an urgent problem counts as this many tasks with a non-urgent one."""
 FAILING_COUNT_MIN: Final = 10
@@ -87,6 +90,9 @@ class Queue(Protocol):
     def ready_types(self) -> Sequence[str]: ...
     @property
     def settings(self) -> Settings: ...
+    @property
+    def more(self) -> Mapping[str, Any]:
+        """Additional fields from the broker, such as ``blocked_schedules``."""
 
 
 class Worker(Protocol):
@@ -365,7 +371,20 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         )
         action, command = "find the limit, because more workers will not help", f"tq explain {queue.oldest_stalled_id}"
         problems.append(Problem("limited", "today", text, name, None, action, command, count=queue.blocked))
+    for view in queue.more.get("blocked_schedules", ()):
+        if view["is_repeated"] or view["age"] > BLOCKING_RUN_AGE_MAX_S:
+            problems.append(_report_schedule(view))
     return problems
+
+
+def _report_schedule(view: BlockedScheduleView) -> Problem:
+    run = view["run"]
+    text = (
+        f"Schedule {view['name']} is not starting its due runs, because run {run} is still {view['state']} after "
+        f"{format_rough_duration(view['age'])}"
+    )
+    action = "find the cause. If the run hangs, cancel it and give the task a timeout"
+    return Problem("schedule_blocked", "today", text, run, None, action, f"tq explain {run}", count=1)
 
 
 def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:

@@ -189,6 +189,16 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
         if settings["max_length"] is not None:
             bound.add_metric([name], settings["max_length"])
     yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, stalled, paused, bound)
+    yield _schedule_metric(queues)
+
+
+def _schedule_metric(queues: Sequence[Any]) -> Gauge:
+    text = "Age of the unfinished run that has kept a schedule from starting a due run"
+    gauge = Gauge("tq_schedule_blocked_seconds", text, labels=["schedule", "queue", "state"])
+    for queue in queues:
+        for view in queue.get("blocked_schedules", ()):
+            gauge.add_metric([view["name"], queue["name"], view["state"]], view["age"])
+    return gauge
 
 
 def _limit_metrics(limits: Sequence[LimitView]) -> Iterable[Metric]:

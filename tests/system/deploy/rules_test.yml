@@ -180,6 +180,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqTasksBlocked", queue="mail"}', value: 1}
 
+  - name: a hung run blocks a schedule, alongside harmless waits
+    interval: 1m
+    input_series:
+      - {series: 'tq_schedule_blocked_seconds{job="tq", queue="a", schedule="hung", state="running"}', values: "86400+60x20"}
+      - {series: 'tq_schedule_blocked_seconds{job="tq", queue="a", schedule="slow", state="running"}', values: "60+60x20"}
+      - {series: 'tq_schedule_blocked_seconds{job="tq", queue="a", schedule="asleep", state="waiting"}', values: "86400+60x20"}
+      - {series: 'tq_schedule_blocked_seconds{job="tq", queue="b", schedule="held", state="pending"}', values: "86400+60x20"}
+      - {series: 'tq_queue_paused{job="tq", queue="b"}', values: "1x20"}
+      - {series: 'tq_queue_oldest_ready_seconds{job="tq", queue="celery.notices"}', values: "3600+60x20"}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: count by (alertname, schedule) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqScheduleBlocked", schedule="hung"}', value: 1}
+
   - name: one limit stays paused, and another is paused briefly
     interval: 1m
     input_series:

@@ -132,6 +132,7 @@ class _Queue:
     blocked: int
     oldest_stalled_id: str | None
     oldest_stalled_age: float
+    more: Mapping[str, Any]
 
 
 def _queue_from_row(row: QueueView) -> _Queue:
@@ -152,4 +153,5 @@ def _queue_from_row(row: QueueView) -> _Queue:
         blocked=row.get("blocked", 0),
         oldest_stalled_id=stalled_id.hex() if (stalled_id := row.get("oldest_stalled_id")) else None,
         oldest_stalled_age=row.get("oldest_stalled_age_ms", 0) / 1000,
+        more=row,
     )

@@ -18,6 +18,7 @@ import attrs
 from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.blocked_schedules import BlockedSchedules
 from tq.model import cbor
 from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
@@ -78,6 +79,7 @@ class QueueSummaryCache:
         # (row, row as CBOR) by queue name. The age of the oldest ready task is 0 here, and each refresh fills it in.
         self._queues: SortedDict = SortedDict()
         self._blocked = BlockedTasks()
+        self._schedules = BlockedSchedules()
         self._batched: set[str] = set()  # The manifests' batch types, which every change of a manifest replaces.
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
@@ -133,6 +135,7 @@ class QueueSummaryCache:
             self._changed_queues.clear()
             self._names.clear()
             self._queues.clear()
+            self._schedules = BlockedSchedules()
             self._blocked = BlockedTasks()
         if (batched := machine.manifests.batched) is not self._batched and (batched or self._batched):
             self._batched = batched
@@ -176,7 +179,11 @@ class QueueSummaryCache:
         self._summary = QueueSummary(generation, start_index, created_ms, index, rows, encoded_rows)
 
     def _read_queues(self, queues: list[int]) -> Iterator[None]:
-        """Replace the cached rows of these queues, yielding after each chunk of work."""
+        """Replace the cached rows of these queues and of those with blocked schedules, yielding after each chunk."""
+        previously_blocked = self._schedules.by_queue
+        yield from self._schedules.advance(self._applier.txn, self._log_time.now_ms())
+        if self._schedules.by_queue is not previously_blocked:
+            queues = sorted({*queues, *(self._names.keys() & {*previously_blocked, *self._schedules.by_queue})})
         for queue in queues:
             self._queues.pop(self._names.pop(queue, None), None)
         # With a current time of 0, each oldest task's age is computed as 0. The real ages are filled in by `_refresh`.
@@ -190,6 +197,8 @@ class QueueSummaryCache:
                     sessions = [session for session in machine.batch_sessions() if counts["name"] in session.queues]
                     if (calls := count_running_calls(txn, queue, running, sessions)) < running:
                         blocked["running_calls"] = calls
+                if schedules := self._schedules.by_queue.get(queue):
+                    blocked["blocked_schedules"] = schedules
                 row = cast(QueueView, {**blocked, **counts})  # In this order, the age remains the last field.
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)

@@ -173,6 +173,12 @@ def iter_all(txn: ReadTxn) -> Iterator[Schedule]:
             yield _unpack(raw)
 
 
+def list_after(txn: ReadTxn, id: bytes, max_count: int) -> list[Schedule]:
+    """Return up to ``max_count`` schedules whose IDs follow ``id``, which is empty for the first page."""
+    rows = txn.scan(Table.KEYS, keys.cron(id) + b"\0", keys.prefix_end(keys.CRONS), max_count)
+    return [_unpack(raw) for _key, raw in rows]
+
+
 def iter_names(txn: ReadTxn) -> Iterator[str]:
     """Iterate over the names of all schedules, in arbitrary order."""
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):

@@ -191,6 +191,8 @@ class Renderer:
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
             case "diverged":  # Durable tasks are paused, because their code no longer matches their step history.
                 return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
+            case "schedule_blocked":
+                return f"{self.root}/tasks/{problem.about}"
             case "rejected":
                 return self.limit_url(problem.about)
             case "failing":

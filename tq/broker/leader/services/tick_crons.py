@@ -15,6 +15,7 @@ import bisect
 import math
 from collections.abc import Callable
 from typing import Final
+from uuid import UUID
 
 from tq import limits
 from tq.broker.core.context import NodeContext
@@ -23,12 +24,14 @@ from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.model import cron
 from tq.statemachine.commands import CronMove, CronTick, Timer
-from tq.statemachine.schedules.crons import MOVED, REJECTED, Schedule, list_due
+from tq.statemachine.schedules.crons import MOVED, REJECTED, SKIPPED, Schedule, find, list_due
 from tq.statemachine.views import queries
+from tq.statemachine.views.blocking_runs import find_blocking_run
 from tq.system import Random
 
 COMMAND_BYTES: Final = 512  # Excluding the schedule's task.
 OPERATIONS: Final = 2  # A run creates one task and may cancel another.
+SKIP_LOG_INTERVAL_MS: Final = limits.HOUR_MS
 DUE_TIMES_PER_COMMAND: Final = 500
 CATCH_UP_RUNS: Final = {"once": 1, "skip": 0, "all": limits.CRON_MISSED_MAX}
 """The maximum number of missed runs that each misfire policy catches up on."""
@@ -48,6 +51,8 @@ class CronService:
         self._unreadable: dict[str, int] = {}  # The revision of each schedule that this node cannot parse.
         # The runs that each schedule has skipped. Skipping can take several commands, and the total is logged once.
         self._missed_counts: dict[str, int] = {}
+        self._logged_skips: set[str] = set()  # The schedules that have logged an overlap in the current interval.
+        self._skip_interval_end_ms = 0
 
     def run_once(self) -> None:
         """Propose a command for each due schedule that has none in flight."""
@@ -103,12 +108,30 @@ class CronService:
                 missed = self._missed_counts.pop(command.name, 0)
                 if missed:
                     self._log.warning("schedule missed runs", name=command.name, missed=missed)
+            if result == SKIPPED:
+                self._log_skip(command.name)
             if result == REJECTED:
                 self._log.warning("scheduled run was rejected. Run `tq cron list` for the reason", name=command.name)
             if not self._in_flight and not isinstance(result, TqError):
                 self.run_once()
 
         return done
+
+    def _log_skip(self, name: str) -> None:
+        now_ms, txn = self._replica.log_time.now_ms(), self._replica.txn
+        if now_ms >= self._skip_interval_end_ms:
+            self._logged_skips.clear()
+            self._skip_interval_end_ms = now_ms + SKIP_LOG_INTERVAL_MS
+        if name in self._logged_skips or (schedule := find(txn, name)) is None:
+            return
+        self._logged_skips.add(name)
+        run = find_blocking_run(txn, schedule)
+        self._log.warning(
+            "schedule skipped a run because an earlier run is unfinished, or its unique key is taken",
+            name=name,
+            run=None if run is None else str(UUID(bytes=run.id)),
+            skipped_total=schedule.skipped,
+        )
 
 
 def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | CronMove:
