@@ -16,11 +16,11 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import attrs
-from asgiref.sync import AsyncToSync
 from django.db import connections
 from django.db.backends.signals import connection_created
 
 from tq.client.operations.outbox import can_await
+from tq.contrib.django.waiting_thread import find_waiting_thread
 from tq.errors import InvalidState
 
 BUSY_S_MAX: Final = 30.0
@@ -94,13 +94,9 @@ def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
     this_thread = threading.current_thread()
     if _has_event_loop() and (thread_connection := _get_connection(this_thread, alias)) is not None:
         handles.append(ConnectionHandle(thread_connection, is_hidden=True))
-    # asgiref has no public way to find the thread that is waiting in async_to_sync. Once that call has returned, the
-    # executor is "broken", and a transaction of its thread has nothing to do with a coroutine that is still running.
-    executor = getattr(AsyncToSync.executors, "current", None)
-    if executor is not None and not executor._broken and executor._work_thread is not this_thread:
-        callers_connection = _get_connection(executor._work_thread, alias)
-        if callers_connection is not None:
-            handles.append(ConnectionHandle(callers_connection, executor))
+    thread, executor = find_waiting_thread(is_coroutine=_has_event_loop()) or (this_thread, None)
+    if thread is not this_thread and (callers_connection := _get_connection(thread, alias)) is not None:
+        handles.append(ConnectionHandle(callers_connection, executor))
     return handles
 
 

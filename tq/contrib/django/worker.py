@@ -6,22 +6,18 @@ Tasks are discovered in the ``tasks`` module of each app, and in any module that
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 import django
 from django.apps import apps
-from django.conf import settings
-from django.utils.module_loading import autodiscover_modules
 
 if not apps.ready:
     django.setup()
 
+from tq.contrib.django.discovery import import_task_modules
 from tq.contrib.django.framework import framework
 
-autodiscover_modules("tasks")
-if getattr(settings, "ROOT_URLCONF", None):
-    import_module(settings.ROOT_URLCONF)
+import_task_modules()
 
 
 def __getattr__(alias: str) -> Any:

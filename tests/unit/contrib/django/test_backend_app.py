@@ -1,0 +1,359 @@
+"""Django tasks as ordinary tasks of ``tq.contrib.django.app``."""
+
+from __future__ import annotations
+
+import functools
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection, transaction
+from django.test import override_settings
+
+from tests.unit.contrib.django_site import TASKS
+from tq import (
+    App,
+    BrokerUnavailable,
+    Finished,
+    JsonCodec,
+    Middleware,
+    Retry,
+    current,
+    group,
+    sleep,
+)
+from tq.contrib.django import TqBackend, app, on_commit, options, waiting_thread
+from tq.contrib.django.framework import NAME, SUCCESSFUL, framework, signals
+from tq.errors import ConfigError
+from tq.testing import MemoryBroker, assert_replays, inline, memory_broker
+
+task: Any = framework.task
+calls: list[Any] = []
+DAY = 86_400
+
+
+def with_options(**changes: Any) -> Any:
+    default = TASKS["default"]
+    return override_settings(TASKS=TASKS | {"default": default | {"OPTIONS": default["OPTIONS"] | changes}})
+
+
+@pytest.fixture(autouse=True)
+def finished() -> Iterator[list[str]]:
+    """The status in each ``task_finished`` signal."""
+    statuses: list[str] = []
+
+    def receive(task_result: Any, **_: Any) -> None:
+        statuses.append(task_result.status)
+
+    calls.clear()
+    signals.task_finished.connect(receive)
+    yield statuses
+    signals.task_finished.disconnect(receive)
+    connection.close()
+
+
+@pytest.fixture
+def broker() -> Iterator[MemoryBroker]:
+    with memory_broker() as broker:
+        broker.run(app)
+        yield broker
+
+
+@task()
+@options(result_ttl=60)
+def remind(order: Any) -> Any:
+    calls.append(order)
+    return order
+
+
+@app.task
+def ship(order: int) -> None:
+    calls.append(order)
+
+
+# ---- Durable tasks -----------------------------------------------------------------------------------
+
+wording = "first"
+
+
+@app.durable_task
+def follow_up(rounds: int) -> None:
+    try:
+        remind.enqueue(wording)
+        on_commit(ship).submit(1)
+        sleep(10 * DAY)
+        remind.enqueue(wording)
+    finally:
+        remind.enqueue("last")
+    if rounds > 1:
+        follow_up.continue_as_new(rounds - 1)
+
+
+@app.durable_task(runtime="asyncio")
+async def follow_up_async() -> None:
+    await remind.aenqueue("async")
+    await sleep(10 * DAY)
+
+
+def test_replays_repeat_no_submission_even_after_its_retention(broker: MemoryBroker) -> None:
+    follow_up.submit(2)
+    follow_up_async.submit()
+    broker.advance(DAY)
+    assert Counter(calls) == {"first": 1, 1: 1, "async": 1}
+    broker.advance(20 * DAY)
+    assert Counter(calls) == {"first": 4, 1: 2, "last": 2, "async": 1}
+
+
+def test_changed_call_is_not_submitted_by_a_dry_run_and_is_reported_by_a_replay(
+    broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    handle = follow_up.submit(1)
+    broker.advance(DAY)
+    monkeypatch.setitem(globals(), "wording", "second")
+    assert_replays(app, broker.client.export_history(handle.id))
+    broker.advance(DAY)
+    assert "second" not in calls
+    broker.advance(9 * DAY)
+    assert [record.levelname for record in caplog.records if record.name == "tq.contrib.django"] == ["WARNING"]
+
+
+# ---- Declarations ------------------------------------------------------------------------------------
+
+
+@options(tags=lambda customer: [customer], retry_on=OSError)
+@task()
+def refund(order: int, customer: str = "nobody") -> None: ...
+
+
+@app.on_finished(refund, queue="hooks")
+def after_refund(task: Finished[None], order: int, customer: str) -> None:
+    calls.append((task.state, order, customer))
+
+
+@task()
+@options(limits=[App().limit("invoices", concurrency=1).per(lambda first: str(first))], unique=lambda first: str(first))
+def invoice(order: int, copies: int = 1) -> None: ...
+
+
+@App().task
+def elsewhere() -> None: ...
+
+
+def test_hook_receives_the_arguments_by_name(broker: MemoryBroker) -> None:
+    refund.enqueue(7)
+    broker.advance(5)
+    assert calls == [("completed", 7, "nobody")]
+
+
+def test_key_function_receives_the_arguments_that_it_names_or_else_the_call(broker: MemoryBroker) -> None:
+    results = [refund.enqueue(7, "ana"), refund.enqueue(7, customer="bo"), refund.enqueue(7)]
+    assert [broker.client.get(each.id).tags for each in results] == [("ana",), ("bo",), ("nobody",)]
+    assert invoice.enqueue(1).id == invoice.enqueue(1).id != invoice.enqueue(2).id
+
+
+def test_schedule_runs_a_django_task() -> None:
+    own = TqBackend("scheduled", {}).app
+    assert own.cron("0 2 * * *", args=[7])(remind) is remind
+    backends = TASKS | {"scheduled": {"BACKEND": "tq.contrib.django.TqBackend"}}
+    with override_settings(TASKS=backends), memory_broker() as broker:
+        broker.run(own)
+        broker.client.set_cron_spec(*own.crons)
+        broker.advance(2 * DAY)
+    assert calls == [7, 7]
+    with pytest.raises(ConfigError, match=r"tq\.contrib\.django"):
+        App().cron("0 2 * * *")(remind)
+
+
+def test_worker_warns_about_declarations_without_effect(
+    broker: MemoryBroker, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TQ_DJANGO_WORKER", "")
+    monkeypatch.setattr("tq.contrib.django.discovery.sys", SimpleNamespace(modules={__name__: sys.modules[__name__]}))
+    app.adjust_worker_settings(SimpleNamespace(name="worker"))
+    unserved, without_retry = caplog.messages
+    assert (elsewhere.name in unserved, ship.name in unserved) == (True, False)
+    assert refund.module_path in without_retry
+
+
+# ---- Calls that do not fit ---------------------------------------------------------------------------
+
+
+def with_tenant(function: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(function)(lambda *args: function("acme", *args))
+
+
+@task()
+@with_tenant
+def audit(tenant: str, order: int) -> Any:
+    return [tenant, order]
+
+
+@task()
+@transaction.atomic
+def book(order: int) -> None: ...
+
+
+def submit_from_another_version(broker: MemoryBroker, target: Any, *args: Any, **kwargs: Any) -> Any:
+    payload = json.dumps({"args": args, "kwargs": kwargs}).encode()
+    return target.get_result(broker.client.submit(target.module_path, payload, content_type="application/json").id)
+
+
+@pytest.mark.parametrize("target", [remind, book], ids=["plain", "decorated"])
+def test_only_a_call_from_another_version_waits(broker: MemoryBroker, finished: list[str], target: Any) -> None:
+    wrong, newer = target.enqueue(1, language="de"), submit_from_another_version(broker, target, 1, language="de")
+    broker.advance(30)
+    wrong.refresh()
+    newer.refresh()
+    assert (wrong.errors[0].exception_class, newer.status, finished) == (TypeError, "READY", ["FAILED"])
+    broker.advance(600)
+    assert finished == ["FAILED"] * 2
+
+
+def test_decorator_may_supply_arguments(broker: MemoryBroker) -> None:
+    results = [audit.enqueue(7), submit_from_another_version(broker, audit, 7)]
+    broker.run_until_done()
+    assert [audit.get_result(each.id).return_value for each in results] == [["acme", 7]] * 2
+
+
+# ---- Signals -----------------------------------------------------------------------------------------
+
+
+@task()
+@options(timeout=10, retry=Retry(max_attempts=2))
+def end(how: str) -> Any:
+    if how == "suspension":
+        sleep(DAY)
+    if how == "cancellation":
+        app.client.cancel(current().id)
+    while how in ("cancellation", "timeout"):
+        current().wait_cancelled(60)
+    return "x" * 11 * 2**20 if how == "oversized result" else None
+
+
+@pytest.mark.parametrize("how", ["suspension", "cancellation", "timeout", "oversized result"])
+def test_task_finished_is_sent_once(broker: MemoryBroker, finished: list[str], how: str) -> None:
+    end.enqueue(how)
+    broker.advance(2 * DAY)
+    assert finished == [SUCCESSFUL if how == "suspension" else "FAILED"]
+
+
+# ---- Settings ----------------------------------------------------------------------------------------
+
+
+class Broken(Middleware):
+    def before(self, ctx: Any) -> None:
+        raise OSError
+
+
+class Reversed:
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        return "application/x-reversed", JsonCodec().encode(value, hint)[1][::-1]
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        return JsonCodec().decode(data[::-1], "application/json", hint)
+
+
+def test_middleware_wraps_django_tasks(finished: list[str]) -> None:
+    with with_options(worker_middleware=[f"{__name__}.Broken"]), inline(app):
+        remind.enqueue(1)
+    assert (calls, finished) == ([], ["FAILED"])
+
+
+def test_codec_encodes_arguments_and_results() -> None:
+    with with_options(codec=Reversed), inline(app):
+        result = remind.get_result(remind.enqueue("secret").id)
+        info = app.client.get(result.id)
+    assert (result.args, result.return_value) == (["secret"], "secret")
+    assert b"secret" not in info.payload + info.result
+
+
+def test_published_options_apply_to_other_submitters() -> None:
+    with with_options(publish_options=True), memory_broker() as broker:
+        broker.run(app)
+        assert broker.client.get(submit_from_another_version(broker, end, "normally").id).attempts_max == 2
+
+
+@pytest.mark.parametrize("wrong", [{"codec": "no.such"}, {"middleware": "a.B"}, {"submit_on_commit": "no"}])
+def test_invalid_option_is_rejected(wrong: dict[str, Any]) -> None:
+    with pytest.raises(ImproperlyConfigured):
+        TqBackend("wrong", {"OPTIONS": wrong})
+
+
+@pytest.mark.parametrize(("given", "executor"), [({}, "async"), ({"runtime": "asyncio"}, "asyncio")])
+def test_asyncio_is_a_setting(given: dict[str, Any], executor: str) -> None:
+    own = TqBackend(executor, {"OPTIONS": given}).app
+
+    @own.task
+    async def fetch() -> None: ...
+
+    assert own.handlers.get(fetch.name).executor == executor
+
+
+def test_submit_is_immediate_by_default(broker: MemoryBroker) -> None:
+    assert app is framework.default_task_backend.app
+    with with_options(enqueue_on_commit=True), transaction.atomic():
+        assert ship.submit(1).result() is None
+
+
+def test_submit_on_commit_covers_every_form(broker: MemoryBroker) -> None:
+    def submit_all() -> None:
+        ship.submit(1)
+        ship.submit_many([(2,), (3,)])
+        ship.submit_many([(4,), (5,)], atomic=True)
+        group([ship.task(6), ship.task(7)]).submit()
+        async_to_sync(ship.asubmit)(8)
+
+    with with_options(submit_on_commit=True), transaction.atomic():
+        with transaction.atomic():
+            submit_all()
+            transaction.set_rollback(True)
+        submit_all()
+        assert not broker.client.list().tasks
+    broker.run_until_done()
+    assert sorted(calls) == [*range(1, 9)]
+
+
+def test_lost_tasks_are_logged_with_type_and_id(caplog: pytest.LogCaptureFixture) -> None:
+    with with_options(enqueue_on_commit=True, submit_on_commit=True, unreachable_timeout=0.01):
+        with transaction.atomic():
+            lost = [(remind.module_path, remind.enqueue(1).id)]
+            lost += [(ship.name, handle.id) for handle in ship.submit_many([(1,), (2,)])]
+        assert [record.args[:2] for record in caplog.records if record.name == "tq.contrib.django"] == lost
+        with pytest.raises(BrokerUnavailable):
+            remind.enqueue(1)
+
+
+def test_changed_asgiref_cannot_bypass_a_transaction(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting_thread, "AsyncToSync", object)
+    monkeypatch.setattr(waiting_thread.WAITING_THREAD, "result", None)
+    with override_settings(TQ_OUTBOX="default"):
+        with transaction.atomic(), pytest.warns(RuntimeWarning), pytest.raises(ConfigError, match="asgiref"):
+            async_to_sync(ship.asubmit)(1)
+        ship.submit(2).result()
+    assert calls == [2]
+
+
+# ---- Users' tests ------------------------------------------------------------------------------------
+
+
+def test_task_leaves_the_enclosing_transaction_open() -> None:
+    with transaction.atomic(), inline(app):
+        remind.enqueue(1)
+        assert connection.cursor().execute("SELECT 1").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize(("backend", "expected"), [("immediate.Immediate", [1, 3]), ("dummy.Dummy", [3])])
+def test_other_backends_never_reach_a_broker(backend: str, expected: list[int]) -> None:
+    with override_settings(TASKS={"default": {"BACKEND": f"{NAME}.backends.{backend}Backend"}}):
+        remind.enqueue(1)
+        with pytest.raises(ConfigError, match="inline"):
+            ship.submit(2)
+        with inline(app):
+            ship.submit(3)
+    assert calls == expected

@@ -1,0 +1,37 @@
+"""Writes that an outbox cannot store."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from tq import App, Client
+from tq.client.operations.outbox_bypass import IMMEDIATE_WRITES
+from tq.contrib.outbox import outbox
+from tq.testing import memory_broker
+
+app = App()
+paid = app.promise("paid", bool)
+
+
+def test_each_write_takes_effect_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with memory_broker() as broker, closing(sqlite3.connect(":memory:")) as database:
+        broker.use(app)
+        id = broker.client.submit("echo").id
+        paid.complete("outside", True)
+        with outbox(database):
+            assert paid.complete("inside", True)
+            asyncio.run(app.handle(id).acancel())
+            assert broker.client.get(id).state == "cancelled"
+            with app.use(SimpleNamespace(purge=broker.client.purge)):  # This makes a coroutine use a thread.
+                asyncio.run(app.acall(Client.purge, id))
+    warned = [record.args for record in caplog.records if record.name == "tq.client.outbox"]
+    assert warned == [("complete",), ("cancel",), ("purge",)]
+
+
+def test_listed_writes_are_client_methods() -> None:
+    assert {getattr(Client, name).__name__ for name in IMMEDIATE_WRITES} == IMMEDIATE_WRITES

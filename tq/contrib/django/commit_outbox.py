@@ -1,0 +1,76 @@
+"""The backend option ``submit_on_commit``: an outbox in memory, whose requests a commit hook sends."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextlib import AbstractContextManager, nullcontext
+from itertools import cycle
+from typing import Final
+
+import attrs
+from django.db import DEFAULT_DB_ALIAS
+
+from tq import limits
+from tq.app.interfaces import AppInterface
+from tq.client.operations.outbox import OutboxEntry, current_outbox, is_atomic_batch, send, use_outbox
+from tq.client.sync_client import client_method
+from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections
+from tq.contrib.django.submission import report_unsubmitted
+from tq.errors import TqError
+
+_send: Final = client_method(send)
+
+
+def defer_submissions(app: AppInterface) -> AbstractContextManager[None]:
+    """Return a block whose submissions wait for the default database's transaction, unless an outbox takes them."""
+    if current_outbox() is None:
+        for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
+            # The transaction of a `TestCase` never commits, and does not exist in production.
+            if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
+                return use_outbox(_CommitOutbox(app, handle))
+    return nullcontext()
+
+
+@attrs.frozen
+class _CommitOutbox:
+    app: AppInterface
+    handle: ConnectionHandle
+
+    def write(self, entries: list[OutboxEntry]) -> Awaitable[None] | None:
+        def submit_tq_tasks() -> None:  # Django logs a hook's error with the hook's name.
+            self._deliver(entries)
+
+        return self.handle.run(lambda: self.handle.connection.on_commit(submit_tq_tasks, robust=True))
+
+    def _deliver(self, entries: list[OutboxEntry]) -> None:
+        """Send the entries. Log each one that fails, and then raise the first error for Django to report."""
+        failures: dict[OutboxEntry, TqError] = {}
+        sent = 0
+        try:
+            for batch in _split(entries):
+                outcomes = _send(self.app.client, [(entry.data, 0) for entry in batch], None, batch[0].parent)
+                sent += len(batch)
+                for entry, outcome in zip(cycle(batch), outcomes):  # An atomic batch is one entry with many outcomes.
+                    is_replayed = entry.parent is not None and outcome.outcome == "conflict"
+                    if outcome.error is not None and not is_replayed:
+                        failures.setdefault(entry, outcome.error)
+        except TqError as error:
+            failures |= dict.fromkeys(entries[sent:], error)
+        for entry, failure in failures.items():
+            report_unsubmitted(entry.type, entry.id, failure)
+        if failures:
+            raise next(iter(failures.values()))
+
+
+def _split(entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
+    """Group the entries into requests. An atomic batch needs its own."""
+    batches: list[list[OutboxEntry]] = []
+    free_bytes = 0
+    for entry in entries:
+        size = limits.MIB if is_atomic_batch(entry.data) else len(entry.data)
+        if size > free_bytes or len(batches[-1]) == limits.BATCH_TASKS_MAX:
+            batches.append([])
+            free_bytes = limits.MIB
+        batches[-1].append(entry)
+        free_bytes -= size
+    return batches

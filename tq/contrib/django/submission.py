@@ -1,0 +1,103 @@
+"""A submission that is prepared now and possibly sent after a commit, for ``enqueue`` and ``on_commit``.
+
+In a durable task, its ID is derived from the call, so that the broker drops a replay's repeats as it does for an
+outbox. The call is not recorded, because histories of 0.6.0 lack such a record, and its workers would pause at one.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from typing import Any, Final
+
+import attrs
+
+from tq.app.definition import TaskCall
+from tq.app.durable.context import context_outside_step
+from tq.app.durable.fingerprints import Fingerprinter, history_keys
+from tq.app.durable.parent_task import as_parent
+from tq.app.durable.sources import retry_during_outages
+from tq.app.durable.step_keys import digest, submit_key
+from tq.app.effects import Effects, client_call, run_effects
+from tq.app.task import BoundTask
+from tq.client.ids import to_bytes, to_text
+from tq.client.models import Submitted
+from tq.client.operations.outbox import current_outbox
+from tq.client.sync_client import Client
+from tq.errors import TqError
+from tq.verdicts import Stopped
+from tq.worker.context import Context
+from tq.worker.middleware import is_suspended
+
+log: Final = logging.getLogger("tq.contrib.django")
+
+
+class Submission:
+    """One serialized call of a task.
+
+    Attributes:
+        id: The ID that the task gets, unless it turns out to be a duplicate.
+    """
+
+    def __init__(self, task: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        spec, context = task.spec(*args, **kwargs), context_outside_step()
+        step_log = None if context is None else context.step_log
+        self._app = task.app
+        self._is_dry_run = step_log is not None and step_log.is_dry_run
+        self._is_replay = step_log is not None and step_log.is_rerun
+        self._parent: Context | None = None
+        if spec.id is not None:
+            self.id = to_text(to_bytes("id", spec.id))
+        elif context is not None and step_log is not None and step_log.is_durable:
+            self._parent = context
+            self.id = _derive_id(context, TaskCall(task.definition, args, kwargs), spec.payload)
+        else:
+            self.id = str(uuid.UUID(int=0)) if self._is_dry_run else task.app.client.new_ids(1)[0]
+        self._spec = attrs.evolve(spec, id=self.id)
+
+    def send(self) -> Submitted | None:
+        """Submit the task. Return None instead if the caller is only replaying its code."""
+        if self._is_dry_run:
+            return None
+        try:
+            if self._parent is None:
+                return self._app.client.submit_spec(self._spec)
+            return run_effects(retry_during_outages(self._parent.ensure_step_log(), self._send_as_child))
+        except TqError as error:
+            report_unsubmitted(self._spec.type, self.id, error)
+            raise
+
+    def _send_as_child(self) -> Effects[Submitted | None]:
+        # Only a batch names its parent, which makes the broker retain the task for as long as replays can repeat it.
+        submitted: Submitted
+        (submitted,) = yield as_parent(self._parent, client_call(self._app, Client.submit_many, [self._spec]))
+        # A conflict is a repeat too, because a replay can have other headers, another start time or another nonce.
+        if submitted.id == self.id and submitted.outcome in ("duplicate", "conflict"):
+            return None
+        if submitted.error is not None:
+            raise submitted.error
+        if self._is_replay and submitted.outcome == "created" and current_outbox() is None:
+            log.warning(
+                "tq: a replay has created task %s with the ID %s. If the call's arguments have changed since the first "
+                "run, this task is a duplicate. Make such a call inside a step.",
+                self._spec.type,
+                self.id,
+            )
+        return submitted
+
+
+def report_unsubmitted(type: str, id: str, error: TqError) -> None:
+    """Log which task a failed submission was for. Django's own report names only the view or the commit hook."""
+    log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
+
+
+def _derive_id(parent: Context, call: TaskCall, payload: bytes) -> str:
+    """Return an ID that is the same in every replay of ``parent``."""
+    step_log, fingerprinter = parent.ensure_step_log(), Fingerprinter()
+    if is_suspended(parent) or (step_log.sequencer.is_verifying_code and step_log.sequencer.is_stopped):
+        raise Stopped  # The caller is a `finally` block, which runs again when the function really ends.
+    fingerprinter.add_call(call, payload)
+    key = b"enqueue\0" + history_keys(step_log, fingerprinter.finish(submit_key)).key
+    unique = digest(parent.id_seed, key, step_log.count_call(key, None).to_bytes(4))
+    # The parent's timestamp keeps the two together in listings. Only version 7 would claim it as the enqueue time.
+    return str(uuid.UUID(bytes=parent.id_bytes[:6] + unique[6:16], version=4))
