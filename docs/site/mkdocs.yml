@@ -35,6 +35,7 @@ nav:
       - docs/guides/multi-tenant.md
       - Example projects:
           - docs/examples/shop/README.md
+          - docs/examples/django_shop/README.md
           - docs/examples/durable_tasks/README.md
           - docs/examples/documents/README.md
           - docs/examples/multi_tenant/README.md
@@ -47,11 +48,13 @@ nav:
       - docs/durable/replay-rules.md
   - Integrations:
       - docs/integrations/celery.md
+      - docs/integrations/django.md
       - docs/integrations/web-frameworks.md
       - docs/integrations/outbox.md
       - docs/integrations/pydantic-ai.md
   - Operations:
       - docs/operations/deployment.md
+      - docs/operations/web-applications.md
       - docs/operations/workers.md
       - docs/operations/kubernetes.md
       - docs/operations/membership.md

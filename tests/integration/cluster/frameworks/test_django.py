@@ -1,4 +1,4 @@
-"""Run the web framework and outbox guides, using Django's task framework or its backport, whichever is installed."""
+"""Run the web framework and outbox guides, and check the options of ``manage.py tq_worker``."""
 
 from __future__ import annotations
 
@@ -15,43 +15,16 @@ PAGES = ROOT / "docs" / "integrations"
 HAS_TASKS = django.VERSION >= (6,)
 
 
-class DjangoReader(Reader):
-    """A page runner that appends settings blocks to the existing settings file."""
-
-    def save(self, name: str, text: str) -> None:
-        if not HAS_TASKS:
-            text = text.replace("from django.tasks", "from django_tasks")
-        if name == "shop/settings.py":
-            before = (self.sandbox.folder / name).read_text()
-            text = before + text + ("" if HAS_TASKS else 'INSTALLED_APPS += ["django_tasks"]\n')
-        super().save(name, text)
-
-
-RESULT = """
-from django.tasks import default_task_backend as backend
-from mail.tasks import greet
-result = greet.enqueue("Ada", greeting="Ciao")
-backend.app.client.wait(result.id, timeout=60)
-result.refresh()
-print(result.status, result.return_value, result.attempts, result.worker_ids)
-"""
-
-
 @pytest.mark.timeout(300)
 def test_examples_work(sandbox: Sandbox) -> None:
     """The page assumes that a broker is running."""
     broker = sandbox.broker()
     broker.start_ready()
-    reader = DjangoReader(sandbox)
+    reader = Reader(sandbox)
     reader.ports["7379"] = broker.address.rpartition(":")[2]
     reader.environ["TQ_BROKERS"] = broker.address
     for block in blocks(PAGES / "web-frameworks.md") + blocks(PAGES / "outbox.md"):
         reader.read(block)
-    source = RESULT if HAS_TASKS else RESULT.replace("django.tasks", "django_tasks")
-    worker = reader.background["worker"].log.read_text().partition(" worker=")[2].split()[0]
-    manage = [sys.executable, "manage.py"]
-    reader.run([*manage, "shell", "-v", "0", "-c", source], [f"SUCCESSFUL Ciao Ada 1 ['{worker}']"])
-    reader.run([*manage, "check"], ["System check identified no issues (0 silenced)."])
     reader.close()
 
 

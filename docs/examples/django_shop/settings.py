@@ -1,0 +1,45 @@
+"""The shop's settings. PostgreSQL reads PGHOST, PGUSER and PGPASSWORD from the environment, and tq reads TQ_BROKERS."""
+
+import os
+from pathlib import Path
+
+import django
+
+SECRET_KEY = "only-for-this-example"
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+ROOT_URLCONF = "store.views"
+WSGI_APPLICATION = "wsgi.application"
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
+MEDIA_ROOT = Path(__file__).parent / "media"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+INSTALLED_APPS = ["tq.contrib.django", "store"]
+if django.VERSION < (6,):
+    INSTALLED_APPS += ["django_tasks"]
+
+if django.VERSION >= (6, 1):
+    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
+else:
+    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": os.environ.get("PGDATABASE", "shop"),
+        "CONN_MAX_AGE": 60,
+        "CONN_HEALTH_CHECKS": True,  # Otherwise, a database restart fails one task in each worker slot.
+    }
+}
+TASKS = {
+    "default": {
+        "BACKEND": "tq.contrib.django.TqBackend",
+        "OPTIONS": {
+            "enqueue_on_commit": True,
+            "submit_on_commit": True,
+            "runtime": "asyncio",
+            "unreachable_timeout": 3,
+            "timeout": 5,
+        },
+    }
+}
+TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.

@@ -1,0 +1,66 @@
+"""Mail, a nightly job, an export with progress, and an order that waits for its payment."""
+
+import csv
+import io
+from contextlib import suppress
+
+import django
+from django.core.files.storage import default_storage
+from django.core.mail import send_mail
+
+from store.models import Order
+from tq import Retry, WaitTimeout, step
+from tq.contrib.django import app, options
+
+if django.VERSION >= (6,):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+PAYMENT_SECONDS = 3 * 86_400
+
+payment = app.promise("payment", bool, expires_in=2 * PAYMENT_SECONDS)
+percent = app.value("percent", int)
+
+
+@task()
+@options(retry=Retry(max_attempts=8), retry_on=OSError, timeout=60)  # SMTP errors are subclasses of OSError.
+def send_receipt(order):
+    send_mail(f"Receipt for order {order}", "Thank you.", None, [Order.objects.get(pk=order).email])
+
+
+@app.cron("0 2 * * *")
+@task()
+@options(timeout=600)  # A run that hangs would make the schedule skip the following ones.
+def delete_expired_orders():
+    Order.objects.filter(status="expired").delete()
+
+
+@app.task(timeout=600)
+def export_orders() -> str:
+    rows = Order.objects.order_by("pk").values_list("pk", "email", "status")
+    output = io.StringIO()
+    for done, row in enumerate(rows):
+        csv.writer(output).writerow(row)
+        if done % 100 == 0:
+            percent.set(100 * done // len(rows))
+    return default_storage.save("orders.csv", output)
+
+
+@app.task
+def confirm_payment(order: int) -> None:
+    """Complete the promise. A view cannot do that in its transaction, because a rollback would not undo it."""
+    payment.complete(str(order), True)
+
+
+@step
+def ship_or_expire(order: int) -> None:
+    Order.objects.filter(pk=order, status="unpaid").update(status="expired")
+    Order.objects.filter(pk=order, status="paid").update(status="shipped")
+
+
+@app.durable_task
+def fulfil(order: int) -> None:
+    with suppress(WaitTimeout):
+        payment.task(key=str(order)).result(timeout=PAYMENT_SECONDS)
+    ship_or_expire(order)
