@@ -12,6 +12,7 @@ import attrs
 import typer
 
 from tq import portability
+from tq.cli import declaration_check
 from tq.cli.address_check import check_announced_address
 from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, format_headline
@@ -217,6 +218,7 @@ def _check_cluster(
     yield from _check_retention(client, status)
     yield from _check_schedules(client)
     yield from _check_limits(client)
+    yield from _check_declarations(client)
 
 
 def _check_retention(client: Client, status: ClusterStatus) -> Iterator[Row]:
@@ -252,6 +254,18 @@ def _check_declared_queues(client: Client) -> Iterator[Row]:
     except TqError as error:
         text = f"Declared queues were not checked: {error.message}"
         yield _build_finding(None, "declared queue", text, state_otherwise="note")
+
+
+def _check_declarations(client: Client) -> Iterator[Row]:
+    """Yield the broker's notes about declarations. An ordinary deploy causes some, so none of them is a problem."""
+    try:
+        texts = list(map(declaration_check.describe, client._declarations().notes))
+    except PermissionDenied:
+        return
+    except TqError as error:
+        texts = [f"Declarations were not checked: {error.message}"]
+    for text in filter(None, texts):
+        yield _build_finding(None, "declarations", text, state_otherwise="note")
 
 
 def _check_limits(client: Client) -> Iterator[Row]:
