@@ -26,7 +26,7 @@ class Suggestion:
 
 FAILED_UNDOS_SHOWN: Final = 5
 _BY_DEAD_REASON: Final = {
-    "poison": 'the task may be crashing its worker. Check the worker log, or isolate the task with executor="process"',
+    "poison": "the task may be crashing its process or running out of memory. Check its last log lines and the worker log",
     "deadline": "the task missed the deadline that was set at submission. Retrying it restarts the deadline",
     "permanent": "the error is permanent, so fix its cause before you retry the task",
     "futile": "fix the cause of the error, then retry the task. It resumes where it stopped",

@@ -51,7 +51,7 @@ def test_every_state_has_a_next_step(state: str) -> None:
         ({"state": "completed"}, f"`tq status {ID}`"),
         ({"state": "running", "members": {"total": 2}}, f"all members, run `tq cancel {ID}`"),
         ({"state": "dead", "members": {"total": 2}, "failed_members": [["one", "dead"]]}, "tq explain one"),
-        ({"state": "dead", "reason": "poison"}, 'executor="process"'),
+        ({"state": "dead", "reason": "poison"}, "last log lines"),
         ({"state": "dead", "reason": "attempts", "history": [FAILED]}, f"`tq status {ID} -v`"),
         ({"state": "dead", "reason": "deadline"}, "deadline"),
         ({"state": "dead", "reason": "permanent"}, f"tq retry {ID}"),
