@@ -157,7 +157,8 @@ class Restarts:
         def on_finished(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
             for thread in self._detector.blocked:
                 if outcome.kind == FAIL and attempt in thread.attempts:
-                    self._blocked_failures += 1
+                    if thread.can_time_out:  # Otherwise the wait has not caused this failure.
+                        self._blocked_failures += 1
                     self._return_if_due(thread, attempt, is_failing=True)
             report(attempt, outcome)
 
