@@ -3,6 +3,8 @@
 The factory runs in a thread or coroutine of its own. A task's timeout or cancellation therefore ends only that task's
 wait, and the factory sees nothing of the task's context. If the factory fails, the waiting tasks fail, and the next
 task calls it again.
+
+A child process runs one task at a time and is replaced after an interrupt, so it calls the factory on its main thread.
 """
 
 from __future__ import annotations
@@ -46,6 +48,16 @@ class LazyResource:
         self._create = partial(create, stack.enter_context(ExitStack()))
         self._lock = interrupt_safe.new_lock()
         self._creation: _Creation | None = None
+        self._starts_thread = True
+
+    def create_in_this_thread(self) -> bool:
+        """Call the factory unless the resource exists, and return whether that created it. ``get`` raises its error."""
+        self._starts_thread = False
+        if self._creation is not None and not self._creation.has_failed:
+            return False
+        self._creation = _Creation(interrupt_safe.Event())
+        self._run(self._creation)
+        return not self._creation.has_failed
 
     def get(self) -> Any:
         creation = self._start()
@@ -63,7 +75,7 @@ class LazyResource:
 
     def _start(self) -> _Creation:
         with self._lock:
-            if self._creation is None or self._creation.has_failed:
+            if self._creation is None or (self._creation.has_failed and self._starts_thread):
                 creation = _Creation(interrupt_safe.Event())
                 run = partial(contextvars.Context().run, self._run, creation)
                 threading.Thread(target=run, name="tq-resource", daemon=True).start()

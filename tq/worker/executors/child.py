@@ -20,7 +20,7 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from queue import SimpleQueue
 from typing import Any
@@ -52,6 +52,7 @@ from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.pipe_requests import REPLY_FIELD_COUNTS, PendingRequests
 from tq.worker.executors.process_group import lead_new_group
 from tq.worker.handlers import Handler, Handlers, load
+from tq.worker.lazy_resources import LazyResource
 from tq.worker.log import configure_logging, mirror_to, warn_missing_capability
 from tq.worker.logger import pinned_logger
 from tq.worker.middleware import prepare_handlers
@@ -113,7 +114,7 @@ def main(
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
         # None means that there was no error.
         pipe.send([pipe_protocol.READY, None, pipe_protocol.DRAIN])
-        ChildRunner(pipe, handlers, getattr(loaded.app, "pins", {})).run()
+        ChildRunner(pipe, handlers, getattr(loaded.app, "pins", {})).run(resources)
 
 
 def die_with_parent(parent_pid: int) -> None:
@@ -200,7 +201,7 @@ class ChildRunner:
         self._clock = RealClock()
         self._progress_sender = ProgressSender(pipe.send)
 
-    def run(self) -> None:
+    def run(self, resources: Mapping[str, Any]) -> None:
         """Run attempts on the main thread until the worker closes the pipe while this process is idle.
 
         After each attempt, send its outcome, and restore any process-wide state that the handler changed. A lowered
@@ -224,6 +225,9 @@ class ChildRunner:
                 with self._lock:
                     self._is_in_handler = not context.cancelled
                 if self._is_in_handler:
+                    if _create_lazy_resources(handler, resources):
+                        # As with eager resources, the factories' changes belong to the process, and not to this task.
+                        initial_state, own_threads = ChildProcessState(), threading.active_count()
                     outcome = invoke(handler, payload, context)
                 self._leave_handler()
             except Stopped:
@@ -422,6 +426,13 @@ class ChildRunner:
             self._requests.discard_step_writes()
             self._is_busy = True
         self._inbox.put((handler, payload, context))
+
+
+def _create_lazy_resources(handler: Handler, resources: Mapping[str, Any]) -> bool:
+    """Create the lazy resources that a handler still lacks, and return whether any was created."""
+    requested = map(resources.get, handler.resources.values())
+    created = [each for each in requested if type(each) is LazyResource and each.create_in_this_thread()]
+    return bool(created)
 
 
 class ProgressSender(threading.Thread):
