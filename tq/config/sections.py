@@ -199,7 +199,8 @@ class LeasesSection:
     )
     crashes_max: int = _setting(
         limits.CRASHES_MAX_DEFAULT,
-        "The number of crashes (lost leases) after which a task is dead, with the reason `poison`.",
+        "The number of crashes (lost leases) after which a task is dead, with the reason `poison`. Unless this is 1, "
+        "tasks that crashed together first run again one at a time.",
         validator=Between(1, 1_000),
     )
 

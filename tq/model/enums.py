@@ -167,6 +167,7 @@ class Feature(enum.StrEnum):
     NO_HOOKS = " no-hooks"  # The worker could declare completion hooks, but its code has none.
     RECALL = " recall"  # The worker obeys RECALL, so it may prefetch tasks that have named limits or an order key.
     WATCHED = " watched"  # The grant of a completion hook may include the watched task.
+    TIMEOUTS = " timeouts"  # The worker sends no outcome or step record after stopping a handler for its timeout.
 
 
 FEATURES: Final = frozenset(Feature)

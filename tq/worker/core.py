@@ -555,7 +555,6 @@ class WorkerCore:
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
         self.state, self._drain_until_ms = WorkerState.CLEANING_UP, now_ms + CLEANUP_MS
-        self.side_channel.accepts_steps = False
         self.attempts.stop_all()
         self._continue_cleanup(now_ms)
 

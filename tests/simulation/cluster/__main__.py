@@ -20,6 +20,7 @@ import structlog
 from tests.simulation.cluster import (
     broker_scenario,
     cluster_scenario,
+    healthy_tasks,
     journal_power_loss,
     membership_scenario,
     node_power_loss,
@@ -62,6 +63,11 @@ def _broker(seed: int) -> int:
     return 1
 
 
+def _healthy(seed: int) -> int:
+    healthy_tasks.play(seed)
+    return 1
+
+
 def _node(seed: int) -> int:
     return node_power_loss.at_every_step(seed, late=seed % 2 == 1)
 
@@ -76,6 +82,7 @@ def kinds() -> list[Kind]:
         Kind("group", "Raft scenarios with three to seven members", _group),
         Kind("growth", "membership change scenarios", _growth),
         Kind("broker", "single-broker scenarios", _broker),
+        Kind("healthy", "scenarios in which healthy tasks must survive", _healthy),
         Kind("node", "power losses of a broker", _node),
         Kind("journal", "power losses of a journal", _journal),
     ]

@@ -554,12 +554,13 @@ def test_time_limit_stops_the_handler_without_a_report(reason: StopReason, limit
     assert not rig.core.attempts.leased
 
 
-def test_result_after_the_timeout_is_still_sent() -> None:
+def test_result_after_the_timeout_is_not_sent() -> None:
     rig = CoreRig()
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, timeout_ms=2_000))
     rig.advance(2_000)
     rig.core.on_finished(attempt, DONE)
-    assert reports(rig.step()) == [[1, COMPLETE]], "log order decides, not we"
+    assert reports(rig.step()) == [], "a new leader would accept it"
+    assert not rig.core.attempts.leased
 
 
 def test_timed_out_process_is_killed_after_a_short_grace_period() -> None:

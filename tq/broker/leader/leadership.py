@@ -37,6 +37,7 @@ from tq.broker.leader.services.expire_leases import LeaseExpiryService, SessionR
 from tq.broker.leader.services.incremental import IncrementalService
 from tq.broker.leader.services.interning_gc import NameCollector
 from tq.broker.leader.services.tick_crons import CronService
+from tq.broker.leader.timeout_grace import TimeoutGrace
 from tq.broker.leader.transfer import LeadershipTransfer
 from tq.broker.replica.leader_check import LeaderCheck
 from tq.broker.replica.replica import Replica
@@ -91,8 +92,9 @@ class Leadership:
         self.held_outcomes = HeldOutcomes(node, replica, self.proposer, self.claims.has_claim)
 
         # Background services.
+        self._timeout_grace = TimeoutGrace(replica, leases)
         self.timers = TimerService(
-            lambda kind: queries.next_due_ms(replica.txn, kind, replica.machine.settings),
+            self._next_due_ms,
             log_time.now_ms,
             context.random,
             propose,
@@ -254,6 +256,10 @@ class Leadership:
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
         task_output_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
 
+    def _next_due_ms(self, kind: commands.Timer) -> int | None:
+        due_ms = queries.next_due_ms(self._replica.txn, kind, self._replica.machine.settings)
+        return self._timeout_grace.postpone(due_ms) if due_ms is not None and kind is commands.Timer.TIMEOUT else due_ms
+
     def _add_claims(self) -> None:
         """Let waiting workers claim newly submitted tasks in the same log entry that submits them."""
         if self.claims.upcoming.queued:
@@ -278,6 +284,7 @@ class Leadership:
             leases.add_leases(session, fence, [id])
             if grace_ms is not None:
                 leases.mark_cancelled(fence, grace_ms)
+        self._timeout_grace.start()
         self._context.router.is_serving = True
         self._context.log.info("leader is ready", index=index, sessions=len(leases.sessions), leases=len(leases))
 

@@ -87,7 +87,6 @@ class SideChannel:
         self.supports_values = False
         # How long a durable task may do nothing but wait before it is suspended.
         self.suspend_after_ms = SUSPEND_AFTER_MS
-        self.accepts_steps = True  # False once a shutdown has interrupted the steps, whose results may be partial.
         self.backlog: BacklogProbe | None = None  # Tells whether other tasks are queued for this worker.
         # The log index at which tasks were last assigned to this worker. A read at this index sees their step history.
         self.grant_index = 0
@@ -228,8 +227,8 @@ class SideChannel:
         writes = self.step_writes
         while self._new_step_writes:
             write = self._new_step_writes.popleft()
-            if not self.accepts_steps:
-                write.done(_stale_fence_error(write.context, "the worker is exiting", "a step record"))
+            if write.context.may_be_partial:
+                write.done(_stale_fence_error(write.context, "the attempt was interrupted", "a step record"))
             elif write.context.value_outbox is None:
                 writes.add(write)
             else:

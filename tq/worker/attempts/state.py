@@ -163,7 +163,7 @@ class AttemptState(OldContextNames):
         "_cancel_event", "_concurrency_key", "_side_state", "_watched",
         "cancelled", "channel", "charges", "codec", "compensated_steps",
         "continue_request", "draining", "early_submissions", "function_branch", "give_up_on", "inputs", "lost",
-        "step_log", "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
+        "may_be_partial", "step_log", "stream_publisher", "task_waits", "timeout_ms", "value_outbox",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, give_up_on: PermanenceCheck | None) -> None:
@@ -172,6 +172,7 @@ class AttemptState(OldContextNames):
         self.give_up_on = give_up_on  # Decides whether an exception fails the task permanently.
         self.cancelled = False  # Whether the handler should stop.
         self.draining = False  # Whether the worker is shutting down.
+        self.may_be_partial = False  # Whether a timeout or shutdown has interrupted it, so results must be discarded.
         self.lost = False  # Whether the attempt has lost its lease.
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.
         self.charges: Charges | None = None  # None while neither the task nor a step has named limits.

@@ -481,6 +481,9 @@ class AttemptTracker:
         if attempt.is_abandoned or self._is_exiting:
             self._statistics.stopped += 1
             return
+        if attempt.stop_reason is StopReason.TIMEOUT and kind != CRASHED:
+            self._discard_late_outcome(attempt, kind, body)
+            return
         if kind == COMPLETE:
             self._statistics.completed += 1
         elif kind == STOPPED:
@@ -511,6 +514,14 @@ class AttemptTracker:
             self._reports.add(OutcomeItem(attempt.id, fence, kind, body))
         else:
             self.values.when_stored(attempt.context, partial(self._report_after_values, attempt, kind, body))
+
+    def _discard_late_outcome(self, attempt: RunningAttempt, kind: int, body: Any) -> None:
+        """Drop the outcome of a timed-out handler, which a leader could accept after an outage. Errors are logged."""
+        self.forget_lease(attempt.fence)
+        if kind == FAIL:
+            self._on_failed(attempt, FailureBody.decode(body))
+        else:
+            self._statistics.stopped += 1
 
     def _report_after_values(self, attempt: RunningAttempt, kind: int, body: Any, error: TqError | None) -> None:
         """Queue the outcome of an attempt that has set values. A value that was rejected turns success into failure."""
@@ -670,6 +681,7 @@ class AttemptTracker:
         """Interrupt every running handler and discard all later outcomes, because the worker is exiting."""
         self._is_exiting = True
         for attempt in self.running.values():
+            attempt.context.may_be_partial = True
             if attempt.stop_reason is None:
                 self._stop(attempt, StopReason.QUIT, None)
 
@@ -692,6 +704,7 @@ class AttemptTracker:
                 return
             attempt = attempt.batch
         context = attempt.context
+        context.may_be_partial |= reason is StopReason.TIMEOUT
         context.cancel(lost=reason is StopReason.LOST)
         if attempt.stop_reason is None:
             attempt.stop_reason = reason

@@ -1,0 +1,69 @@
+"""Postpones attempt timeouts after an outage, so that workers can deliver the results that were ready in time.
+
+The broker cannot tell when a result was ready. It relies on workers that report nothing after a timeout
+(``Feature.TIMEOUTS``). Timers fire in order, so the grace period ends as soon as any other worker's attempt is overdue.
+Otherwise the partial result of that worker's interrupted handler could be accepted.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.broker.leader.leases import LeaseTable
+from tq.broker.replica.replica import Replica
+from tq.model.enums import Feature
+from tq.statemachine.commands import Timer
+from tq.statemachine.table_scan import scan_range
+from tq.statemachine.tasks.task import unpack
+from tq.store import keys
+from tq.store.tables import Table
+
+GRACE_MS_MAX: Final = 10_000
+STALL_MS: Final = 1_000  # If a timer is this late, the leader's process was paused.
+_PAGE_ROWS: Final = 16
+
+
+class TimeoutGrace:
+    """The grace period after the latest election or pause. All times are log times."""
+
+    def __init__(self, replica: Replica, leases: LeaseTable) -> None:
+        self._replica = replica
+        self._leases = leases
+        self._started_ms = self._until_ms = 0
+        self._unchecked_key = b""  # Each timer is checked only once, when it becomes due.
+        self._is_needed = False  # Whether an attempt from before the outage has become overdue.
+
+    def start(self) -> None:
+        self._started_ms = self._replica.log_time.now_ms()
+        # A timed-out attempt's lease is no longer renewed. If it expired first, the timeout would count as a crash.
+        self._until_ms = self._started_ms + min(GRACE_MS_MAX, self._leases.lease_ms // 2, self._leases.session_ms // 2)
+        self._unchecked_key, self._is_needed = bytes([Timer.TIMEOUT]), False
+
+    def postpone(self, due_ms: int) -> int:
+        """Return when timeouts must fire or be checked again, given that the earliest one is due at ``due_ms``."""
+        now_ms = self._replica.log_time.now_ms()
+        was_paused = max(due_ms, self._until_ms) < now_ms - STALL_MS
+        if was_paused and self._started_ms < due_ms:  # A timer starts at most one grace period.
+            self.start()
+        if not due_ms <= now_ms < self._until_ms:
+            return due_ms
+        next_ms = self._check_due_timers(now_ms)
+        return next_ms if self._is_needed else due_ms
+
+    def _check_due_timers(self, now_ms: int) -> int:
+        """Check the attempts that have become overdue. Return when the next one does, or when the grace period ends."""
+        txn = self._replica.txn
+        _start, stop = keys.timers_until(Timer.TIMEOUT, self._until_ms)
+        for key, _ in scan_range(txn, Table.TIMERS, self._unchecked_key, stop, _PAGE_ROWS):
+            _kind, due_ms, id = keys.TIMER.unpack(key)
+            if due_ms > now_ms:
+                return int(due_ms)
+            raw = txn.get(Table.TASKS, id)
+            assert raw is not None
+            task = unpack(id, raw)
+            if Feature.TIMEOUTS not in self._leases.sessions[task.session].types:
+                self._until_ms = now_ms
+                break
+            self._is_needed |= task.started_ms < self._started_ms
+            self._unchecked_key = keys.after(key)
+        return self._until_ms
