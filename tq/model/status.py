@@ -237,6 +237,7 @@ class NodeStats(TypedDict):
     requests: int
     leases_expired: int
     stale_results: int
+    key_value_usage: int  # In byte-seconds per task. Brokers before 0.7.0 omit it.
     submit_seconds: HistogramValues
     claim_wait_seconds: HistogramValues
     disk_free_bytes: int

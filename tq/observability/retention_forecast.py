@@ -70,22 +70,26 @@ def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic],
     # A node shortens its log when space is scarce, so the log's space is available to the store too.
     available = max(0, headroom[node_id] + store["file_bytes"] + stats["raft"]["journal_bytes"])
     task_bytes, tombstone_bytes = _estimate_item_bytes(store)
-    size = sizing.estimate_store_size(traffic, retention, task_bytes, tombstone_bytes)
-    if size.total <= max(available, store["used_bytes"]):
+    size = sizing.estimate_store_size(traffic, retention, task_bytes, tombstone_bytes, stats.get("key_value_usage", 0))
+    other = _estimate_other_bytes(stats, size, task_bytes, tombstone_bytes)
+    total = size.total + other
+    if total <= max(available, store["used_bytes"]):
         return None
     parts = {
         "finished tasks": size.finished,
         "dead tasks": size.dead,
         "queues with their own retention": size.queue_retention,
         "tombstones": size.tombstones,
+        "Celery results and other key-value entries": size.key_values,
+        "unfinished tasks and other data": other,
     }
     rate = sum(flow.tasks_per_s for flow in traffic)
     text = (
         f"Retention will outgrow the disk of {node_id}. At {rate:,.{0 if rate >= 100 else 2}f} tasks per second and "
         f"{format_bytes(task_bytes)} per stored task, the store will grow from {format_bytes(store['used_bytes'])} to "
-        f"about {format_bytes(size.total)} "
+        f"about {format_bytes(total)} "
         f"({', '.join(f'{name}: {format_bytes(part)}' for name, part in parts.items() if part)}), but the disk has "
-        f"room for {format_bytes(available)}. {_advise(size, retention, task_bytes, available)}"
+        f"room for {format_bytes(available)}. {_advise(size, retention, task_bytes, max(0, available - other))}"
     )
     if _is_old_broker(status):
         text += ". This broker is older than 0.5.0 and does not report all retention settings, so some were estimated"
@@ -112,6 +116,19 @@ def _estimate_item_bytes(store: Mapping[str, Any]) -> tuple[float, float]:
     return max(limits.FINISHED_TASK_OVERHEAD_BYTES, mean_bytes), tombstone_bytes
 
 
+def _estimate_other_bytes(stats: NodeStats, size: StoreSize, task_bytes: float, tombstone_bytes: float) -> float:
+    """Return the current size of the data that ``size`` omits. Pending tasks are expected to finish soon."""
+    unfinished = sum(stats["tasks"].get(state, 0) for state in ("scheduled", "waiting")) * task_bytes
+    tables = stats["store"].get("table_bytes")
+    if not tables:
+        return unfinished
+    # Key-value entries and idempotency keys share their table with dependencies, signals, schedules and more.
+    idempotency_keys = size.tombstones * (1 - sizing.TOMBSTONE_BYTES / tombstone_bytes)
+    other_keys = max(0.0, tables["keys"] - size.key_values - idempotency_keys)
+    rest = sum(used for name, used in tables.items() if name not in (*TASK_TABLES, "tombstones", "keys"))
+    return unfinished + other_keys + rest
+
+
 def _find_key_share(rows: Mapping[str, int], tombstones: float) -> float:
     """Estimate the share of tasks that have an idempotency key.
 
@@ -121,7 +138,7 @@ def _find_key_share(rows: Mapping[str, int], tombstones: float) -> float:
     return min(1.0, rows["keys"] / max(1, rows["tasks"] + tombstones))
 
 
-def _advise(size: StoreSize, retention: Retention, task_bytes: float, available: int) -> str:
+def _advise(size: StoreSize, retention: Retention, task_bytes: float, available: float) -> str:
     """Return the setting changes that make the store fit, by shrinking its largest parts to a common size."""
     limit = _find_part_limit(attrs.astuple(size), TARGET_SHARE * available)
     changes = []
@@ -131,6 +148,8 @@ def _advise(size: StoreSize, retention: Retention, task_bytes: float, available:
         if part > limit:
             keep_ms = _round_down(getattr(retention, name) * limit / part)
             changes.append(f"`retention.{name}` to {keep_ms} ({format_duration(keep_ms / 1000)})")
+    if size.key_values > limit:
+        changes.append(f"Celery's `result_expires` to {int(100 * limit / size.key_values)}% of its current length")
     if size.queue_retention > limit:
         changes.append(
             f"the queues' own retention to {int(100 * limit / size.queue_retention)}% of its current length with "

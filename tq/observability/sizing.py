@@ -51,22 +51,31 @@ class StoreSize:
     """The bytes that retention keeps, by the setting that controls them.
 
     ``finished`` and ``dead`` follow the cluster's settings, and ``queue_retention`` follows those of individual queues.
+    ``key_values`` follows the expiry times that clients choose, such as Celery's ``result_expires``.
     """
 
     finished: float
     dead: float
     queue_retention: float
     tombstones: float
+    key_values: float = 0.0
 
     @property
     def total(self) -> float:
-        return self.finished + self.dead + self.queue_retention + self.tombstones
+        return self.finished + self.dead + self.queue_retention + self.tombstones + self.key_values
 
 
 def estimate_store_size(
-    traffic: list[Traffic], retention: Retention, task_bytes: float, tombstone_bytes: float = TOMBSTONE_BYTES
+    traffic: list[Traffic],
+    retention: Retention,
+    task_bytes: float,
+    tombstone_bytes: float = TOMBSTONE_BYTES,
+    key_value_byte_s: float = 0.0,
 ) -> StoreSize:
-    """Return the size at which the store levels off. It excludes unfinished tasks, the log and unused pages."""
+    """Return the size at which the store levels off. It excludes unfinished tasks, the log and unused pages.
+
+    ``key_value_byte_s`` is the size of the key-value entries that each task stores, multiplied by their lifetime.
+    """
     finished = dead = queue_retention = 0.0
     for flow in traffic:
         if flow.finished_keep_ms is None:
@@ -80,5 +89,12 @@ def estimate_store_size(
     finished_bytes = min(finished, retention.finished_keep_tasks) * task_bytes
     if retention.finished_keep_bytes:
         finished_bytes = min(finished_bytes, retention.finished_keep_bytes)
-    tombstones = sum(flow.tasks_per_s for flow in traffic) * retention.tombstone_keep_ms / 1000
-    return StoreSize(finished_bytes, dead * task_bytes, queue_retention * task_bytes, tombstones * tombstone_bytes)
+    rate = sum(flow.tasks_per_s for flow in traffic)
+    tombstones = rate * retention.tombstone_keep_ms / 1000
+    return StoreSize(
+        finished_bytes,
+        dead * task_bytes,
+        queue_retention * task_bytes,
+        tombstones * tombstone_bytes,
+        rate * key_value_byte_s,
+    )

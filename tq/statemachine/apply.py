@@ -322,6 +322,7 @@ class StateMachine:
             ctx.tasks_with_new_values,
             ctx.prefetched_limits,
             ctx.recalled_limits,
+            ctx.key_value_byte_ms,
         )
 
 

@@ -56,6 +56,7 @@ class ApplyContext:
         "hooks",
         "index",
         "key_limits",
+        "key_value_byte_ms",
         "keyring",
         "manifests",
         "named_limits",
@@ -155,6 +156,7 @@ class ApplyContext:
         self.tasks_with_new_values: list[bytes] = []
         # The keys that changed in the key-value store.
         self.values_changed: list[str] = []
+        self.key_value_byte_ms = 0
 
     def next_position(self) -> tuple[int, int]:
         """Return a new unique position for ordering things, such as the tasks in a queue, by when they happened.

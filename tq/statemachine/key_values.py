@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine.apply_context import ApplyContext
@@ -28,12 +29,16 @@ from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, No
 from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn, Txn
+from tq.store.txn import ReadTxn
 
 Row = list[Any]
 """A stored note as ``[expiry time, log index, value]``, followed by its rank if it has one."""
 VALUE_INDEX: Final = 2
 RANK_INDEX: Final = 3
+_INDEX_BYTES: Final = 100
+"""A low estimate of the space for a note's key, fields and expiry row."""
+_FORECAST_MS_MAX: Final = 30 * limits.DAY_MS
+"""The disk forecast counts a note for at most this time, because notes that never expire would outgrow any disk."""
 
 
 def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
@@ -68,7 +73,7 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
             _write(ctx, key_hash, existing, until_ms, body, *rank)
         case NoteAction.REMOVE:
             if existing is not None:
-                _remove(ctx.txn, key_hash, existing)
+                _remove(ctx, key_hash, existing)
         case NoteAction.KEEP:
             if existing is not None:
                 _write(ctx, key_hash, existing, until_ms, *existing[VALUE_INDEX:])
@@ -142,11 +147,22 @@ def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: i
     """
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
-    ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps([until_ms, ctx.index, *value]))
+        ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
+    row = [until_ms, ctx.index, *value]
+    ctx.key_value_byte_ms += _measure_byte_ms(ctx, row)
+    ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps(row))
     ctx.txn.put(Table.KEYS, keys.key_value_expiry(until_ms, key_hash), b"")
 
 
-def _remove(txn: Txn, key_hash: bytes, existing: Row) -> None:
+def _remove(ctx: ApplyContext, key_hash: bytes, existing: Row) -> None:
     """Delete a key's row (``existing``), and its entry in the index of expiry times. A row starts with that time."""
-    txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
-    txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
+    ctx.txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
+    ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
+    ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
+
+
+def _measure_byte_ms(ctx: ApplyContext, row: Row) -> int:
+    """Return a note's size multiplied by its remaining lifetime."""
+    value = row[VALUE_INDEX]
+    remaining_ms: int = min(max(0, row[0] - ctx.time_ms), _FORECAST_MS_MAX)
+    return (_INDEX_BYTES + (len(value) if isinstance(value, bytes) else 0)) * remaining_ms

@@ -82,6 +82,7 @@ class ApplyResult:
         tasks_with_new_values: The IDs of the tasks whose stored values were written.
         prefetched_limits: For each session, the IDs of the named limits and keys of the tasks that it has prefetched.
         recalled_limits: The IDs of the named limits and keys whose prefetched tasks must no longer start.
+        key_value_byte_ms: The change in the sum of each note's size multiplied by its lifetime.
     """
 
     index: int
@@ -100,6 +101,7 @@ class ApplyResult:
     tasks_with_new_values: Sequence[bytes] = ()
     prefetched_limits: dict[bytes, set[bytes]] = attrs.Factory(dict)
     recalled_limits: Sequence[bytes] = ()
+    key_value_byte_ms: int = 0
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:

@@ -43,6 +43,8 @@ def check(monkeypatch):
         retention=DEFAULTS,
         tombstone_keep_ms=DAY_MS,
         own_queue=None,
+        other_tables=(),
+        other_stats=(),
         **responses,
     ):
         monkeypatch.setattr(sync_client, "client_method", lambda _operation: lambda *_arguments: tombstone_keep_ms)
@@ -55,7 +57,8 @@ def check(monkeypatch):
             store["table_bytes"] = defaultdict(
                 int, specs=2**20 + tasks * task_bytes, tombstones=tombstones * TOMBSTONE_BYTES
             )
-        stats = {"store": store, "raft": {"journal_bytes": 0}, "tasks": {"completed": tasks}}
+            store["table_bytes"].update(other_tables)
+        stats = {"store": store, "raft": {"journal_bytes": 0}, "tasks": {"completed": tasks}, **dict(other_stats)}
         nodes = [
             {"id": f"n{number}", "disk_free_bytes": gib and (gib + 1) * GIB, "disk_free_min_bytes": GIB}
             for number, gib in enumerate(free_gib, 1)
@@ -145,3 +148,26 @@ def test_older_broker_is_assumed_to_have_the_default_limit_until_it_purges(check
 @pytest.mark.parametrize("responses", [{"history": Unsupported("unknown request")}, {"stats": {"tasks": {}}}])
 def test_no_warning_if_the_broker_or_the_key_withholds_data(check, responses):
     assert check([100] * HOUR, **responses) is None
+
+
+def test_suggested_result_expiry_ends_the_warning(check):
+    usage = 2_000 * 86_400
+    warning = check([200] * HOUR, task_bytes=600, other_stats={"key_value_usage": usage})
+    assert "32.2 GiB" in warning
+    percent = int(re.search(r"`result_expires` to (\d+)%", warning)[1])
+    assert check([200] * HOUR, task_bytes=600, other_stats={"key_value_usage": usage * percent / 100}) is None
+
+
+@pytest.mark.parametrize(
+    ("cluster", "is_reported"),
+    [
+        ({}, False),
+        ({"other_tables": {"keys": 10 * GIB}}, True),
+        ({"other_tables": {"operations": 10 * GIB}}, True),
+        ({"other_stats": {"tasks": {"waiting": 1_000_000}}}, True),
+        ({"other_stats": {"tasks": {"pending": 1_000_000}}}, False),
+        ({"other_tables": {"keys": 4 * GIB}, "other_stats": {"key_value_usage": 4 * GIB / 100}}, False),
+    ],
+)
+def test_data_outside_retention_counts_once(check, cluster, is_reported):
+    assert (check([100] * HOUR, task_bytes=15_000, **cluster) is not None) == is_reported

@@ -10,6 +10,7 @@ import attrs
 from tq.broker.core.context import NodeContext
 from tq.broker.core.histogram import Histogram
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.key_value_usage import KeyValueUsage
 from tq.broker.stats.queue_summary import QueueSummaryCache
 from tq.broker.stats.run_times import RunTimes
 from tq.broker.stats.timeseries import TimeSeries
@@ -41,6 +42,7 @@ class Counters:
     stale_results: int = 0
     requests: int = 0
     connections_rejected: int = 0
+    key_values: KeyValueUsage = attrs.field(factory=KeyValueUsage)
 
     def count(self, queue: str, kind: int, count: int) -> None:
         """Add task events of one kind to a queue's counters, and to the totals of crashes and stale results."""
@@ -144,6 +146,7 @@ class Statistics:
         machine, maybe_removed = self._applier.machine, set()
         counts = applied.events.count_by_kind_and_queue()
         self.timeseries.record(applied.time_ms, counts)
+        self.counters.key_values.record(applied.time_ms, applied.key_value_byte_ms, counts)
         self.run_times.sample(applied.events.runs)
         if any(kind in QUEUE_EVENTS for kind, _queue in counts):
             self._add_queue_chart_markers(applied)

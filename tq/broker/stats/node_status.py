@@ -163,6 +163,7 @@ class StatusReporter:
             "requests": counters.requests,
             "leases_expired": counters.leases_expired,
             "stale_results": counters.stale_results,
+            "key_value_usage": counters.key_values.byte_seconds_per_task,
             "submit_seconds": counters.submit_latency.as_dict(),
             "claim_wait_seconds": leadership.claims.wait_times.as_dict(),
             "disk_free_bytes": leadership.disk_watch.free_bytes,

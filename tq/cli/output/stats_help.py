@@ -27,6 +27,7 @@ DESCRIPTIONS = {
     "requests": "requests received by this node",
     "leases_expired": "leases expired after missed heartbeats",
     "stale_results": "late results rejected from superseded attempts",
+    "key_value_usage": "byte-seconds in the key-value store per task",
     "submit_seconds.count": "submissions handled as the leader",
     "submit_seconds.sum": "total duration of those submissions",
     "claim_wait_seconds.count": "claims handled as the leader",
