@@ -636,7 +636,7 @@ class DurableOperation(Call):
             if value is None and hint in _NONE_HINTS:
                 content_type, data = "", None
             else:
-                _value, (content_type, data) = call_coercing(partial(encode, self._result_codec), value, hint)
+                content_type, data = call_coercing(partial(encode, self._result_codec), value, hint)[1]
                 if bytes_max is not None and len(data) > bytes_max:
                     raise InvalidRequest(f"it is larger than {bytes_max:,} bytes")
             stored_value = self._decode_result(content_type, data)

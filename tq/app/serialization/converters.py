@@ -280,7 +280,7 @@ class SequenceConverter(Converter):
     """The converter for a collection whose items all have one type. ``factory`` builds the collection from a list."""
 
     def __init__(
-        self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], item: Converter
+        self, name: str, accepted: tuple[type[Any], ...], factory: Callable[[list[Any]], Any], item: Converter
     ) -> None:
         """Create the converter.
 
@@ -351,7 +351,11 @@ class TupleConverter(Converter):
     """The converter for a tuple that has a separate type for each position."""
 
     def __init__(
-        self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], converters: list[Converter]
+        self,
+        name: str,
+        accepted: tuple[type[Any], ...],
+        factory: Callable[[list[Any]], Any],
+        converters: list[Converter],
     ) -> None:
         """Create the converter, with one of ``converters`` for each position.
 
