@@ -31,6 +31,7 @@ nav:
       - docs/guides/schedules.md
       - docs/guides/limits.md
       - docs/guides/workers.md
+      - docs/guides/heavy-tasks.md
       - docs/guides/testing.md
       - docs/guides/multi-tenant.md
       - Example projects:
@@ -60,6 +61,7 @@ nav:
       - docs/operations/membership.md
       - docs/operations/security.md
       - docs/operations/encryption.md
+      - docs/operations/erasure.md
       - docs/operations/monitoring.md
       - docs/operations/logging.md
       - docs/operations/sizing.md
