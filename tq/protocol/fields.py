@@ -13,6 +13,7 @@ value of the right type that is out of range raises InvalidRequest, which fails 
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import sha256
 from typing import Any, NoReturn
 
 from tq import limits
@@ -182,6 +183,24 @@ def nullable(inner: FieldType) -> FieldType:
         def check(value: Any) -> None:
             if value is not None:
                 check_inner(value)
+
+        return check
+
+    return make_check
+
+
+def cached(inner: FieldType) -> FieldType:
+    """Return a field type that does not check its latest valid value again, because a whole fleet sends that value."""
+
+    def make_check(field: str) -> Check:
+        check_inner, valid_digest = inner(field), b""
+
+        def check(value: Any) -> None:
+            nonlocal valid_digest
+            digest = sha256(ascii(value).encode()).digest()  # Equality would not distinguish True from 1.
+            if digest != valid_digest:
+                check_inner(value)
+                valid_digest = digest
 
         return check
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, Wire
 from tq import Client, TaskSpec, limits
-from tq.errors import Backpressure, PayloadTooLarge
+from tq.errors import PayloadTooLarge
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 
@@ -46,10 +46,10 @@ def test_claims_of_large_tasks_are_limited_to_one_frame(client: Client, queue: s
     assert claimed == ids
 
 
-def test_excess_requests_are_rejected_with_backpressure(sandbox: Sandbox) -> None:
+def test_flood_beyond_the_brokers_queue_is_delayed_and_not_rejected(sandbox: Sandbox) -> None:
     broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
-    wires = [Wire(broker.address) for _ in range(45)]
+    wires = [Wire(broker.address) for _ in range(25)]
     count = limits.REQUESTS_IN_FLIGHT_MAX - 100
     broker.pause()  # All requests then arrive before the broker reads any.
     ids = {}
@@ -58,21 +58,13 @@ def test_excess_requests_are_rejected_with_backpressure(sandbox: Sandbox) -> Non
             ids[number, rid] = uuid.uuid4().bytes
         wire.send(*(m.SubmitTask(rid, [encode(Spec(ids[number, rid], "t", b""))]) for rid in range(1, count + 1)))
     broker.resume()
-    created, rejected = set(), set()
-    for number, wire in enumerate(wires):
+    assert len(ids) > limits.PROPOSER_QUEUE_COMMANDS_MAX
+    for wire in wires:
         with wire:
-            for reply in wire.receive(count):
-                if isinstance(reply, m.ErrorReply):
-                    assert reply.error[0] == Backpressure.code
-                    rejected.add(ids[number, reply.rid])
-                else:
-                    created.add(ids[number, reply.rid])
-    assert len(created) + len(rejected) == 45 * count
-    assert rejected, "the requests must exceed the broker's capacity"
-    assert len(created) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
+            assert all(isinstance(reply, m.SubmitReply) for reply in wire.receive(count))
     with Client(broker.address) as client:
         stored = {uuid.UUID(task.id).bytes for task in client.list_all()}
-    assert stored == created
+    assert stored == set(ids.values())
 
 
 def test_client_reconnects_after_the_connection_limit_rejects_it(sandbox: Sandbox) -> None:
