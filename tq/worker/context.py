@@ -198,6 +198,8 @@ class Context(AttemptState):
         # A task that is being suspended or paused runs again later, whatever it raises.
         if self.step_log is not None and self.step_log.is_stopping:
             return True
+        if self.side_state.is_returned:
+            return True
         # If the error comes from an awaited task that failed, a retry would only raise it again.
         is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
         return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_inherited or is_last_attempt(self))

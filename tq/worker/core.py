@@ -554,7 +554,8 @@ class WorkerCore:
         count = len(self.attempts.running) + len(self._reports)
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
-        self.state, self._drain_until_ms = WorkerState.CLEANING_UP, now_ms + CLEANUP_MS
+        self.state = WorkerState.CLEANING_UP
+        self._drain_until_ms = now_ms + (CLEANUP_MS if self.settings.allows_cleanup else 0)
         self.attempts.stop_all()
         self._continue_cleanup(now_ms)
 

@@ -31,3 +31,4 @@ class WorkerSettings:
     # Whether a running handler may finish after a cancellation with this grace period in milliseconds.
     lets_finish: Callable[[int], bool] = lambda _grace_ms: False
     allows_replacement: bool = True  # Whether a second process may load the app while tasks delay a restart.
+    allows_cleanup: bool = True  # Whether handlers that outlast the drain get time to clean up.

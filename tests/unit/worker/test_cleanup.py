@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import attrs
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
@@ -59,3 +60,12 @@ def test_checkpoint_is_sent_but_step_record_is_rejected() -> None:
     rig.core.side_channel.save_checkpoint(attempt.context, 1, b"epoch 7", results.append)
     assert list(map(type, rig.step())) == [m.Checkpoint]
     assert list(map(type, results)) == [StaleFence]
+
+
+def test_app_that_stores_outcomes_itself_can_skip_the_cleanup() -> None:
+    rig = CoreRig(drain_ms=0)
+    rig.core.settings = attrs.evolve(rig.core.settings, allows_cleanup=False)
+    attempts = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
+    rig.core.drain()
+    only_message(rig.step(), m.DeregisterWorker)
+    assert rig.killed == attempts

@@ -100,6 +100,8 @@ class CeleryWorkerApp:
             settings,
             optional_queues=(NOTICE_QUEUE,) if notice_types else (),
             lets_finish=lambda grace_ms: is_revocation(grace_ms / 1000),
+            # Celery would store a partial result or a cleanup's error, and run callbacks, although the task runs again.
+            allows_cleanup=False,
         )
 
     @property

@@ -49,6 +49,7 @@ class SideState(OldSideStateNames):
         "has_virtual_clock",
         "is_abandoned",
         "is_progress_queued",
+        "is_returned",
         "log_capture",
         "observed_errors",
         "progress",
@@ -67,6 +68,7 @@ class SideState(OldSideStateNames):
         self.observed_errors: list[tuple[int, str]] = []
         self.has_virtual_clock = False  # Whether time passes only while the attempt blocks in `wait_cancelled`.
         self.is_abandoned = False  # Whether the worker has stopped waiting for the attempt's outcome.
+        self.is_returned = False  # Whether a shutdown is returning the task to its queue, whatever its outcome.
         # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
         self.value_names: tuple[str, ...] = ()  # The names of the stored values that the attempt has set.

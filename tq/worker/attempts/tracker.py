@@ -683,6 +683,7 @@ class AttemptTracker:
         for attempt in self.running.values():
             attempt.context.may_be_partial = True
             if attempt.stop_reason is None:
+                attempt.context.side_state.is_returned = True
                 self._stop(attempt, StopReason.QUIT, None)
 
     def _on_lease_lost(self, attempt: RunningAttempt) -> None:

@@ -355,8 +355,9 @@ class ChildRunner:
                     _kind, is_lease_lost = frame
                     self._stop_handler(lost=is_lease_lost)
                 elif kind == pipe_protocol.DRAIN:
-                    if self._context is not None and self._context.fence == frame[1]:
-                        self._context.draining = True
+                    _kind, fence, is_returned = frame
+                    if self._context is not None and self._context.fence == fence:
+                        self._context.draining, self._context.side_state.is_returned = True, is_returned
                 elif kind in REPLY_FIELD_COUNTS:
                     self._requests.on_reply(frame)
                 elif kind == pipe_protocol.CLUSTER:

@@ -11,7 +11,7 @@ From the worker to the child:
 - ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
   clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
-- ``[DRAIN, fence]`` sets an attempt's ``Context.draining``.
+- ``[DRAIN, fence, is returned]`` is sent when a drain starts, and again before the STOP that ends it.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
 - ``[APPEND_STEPS, fence, number, log time | null, statuses | null, error | null]`` acknowledges step records.

@@ -289,10 +289,11 @@ class ProcessExecutor:
         self._nursery.start_soon(self._run, attempt, child)
 
     def announce_drain(self, attempt: RunningAttempt) -> None:
-        """Set ``Context.draining`` in the attempt's child process, if it has one that is ready."""
+        """Report the progress of a shutdown to the attempt's child process, if it has one that is ready."""
         child = attempt.executor_handle
         if isinstance(child, ChildProcess) and child.accepts_drain:
-            self._send(child, pipe_protocol.pack([pipe_protocol.DRAIN, attempt.fence]))
+            is_returned = attempt.context.side_state.is_returned
+            self._send(child, pipe_protocol.pack([pipe_protocol.DRAIN, attempt.fence, is_returned]))
 
     def stop(self, attempt: RunningAttempt) -> None:
         """Ask the attempt's child process to stop its handler.

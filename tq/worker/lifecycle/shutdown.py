@@ -44,7 +44,7 @@ class Shutdown:
     def on_state_changed(self) -> None:
         """Act on the core's new state. Call this before sending the core's messages, which may return the tasks."""
         core = self._core
-        if core.state in (WorkerState.DRAINING, WorkerState.CLEANING_UP):  # `--drain 0` skips the first state.
+        if core.state in (WorkerState.DRAINING, WorkerState.CLEANING_UP):
             for attempt in core.attempts.running.values():
                 self._children.announce_drain(attempt)
         if core.state is WorkerState.CLEANING_UP:

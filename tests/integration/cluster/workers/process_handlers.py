@@ -43,6 +43,7 @@ def clean_up(payload, ctx):
         try:
             hold(payload, ctx)
         finally:
+            assert ctx.will_retry(OSError()), "even the last attempt is returned"
             ctx.checkpoint(subprocess.check_output(["echo", "7"]))
     return ctx.checkpoint_data
 
