@@ -50,6 +50,13 @@ groups:
           summary: "The nodes of {{ $labels.job }} have different states, so one store is corrupt"
           description: "`tq cluster-status` shows which node to check or rebuild."
 
+      - alert: TqNodeCorrupt
+        expr: max by (job) (tq_replicas_corrupt) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "A node of {{ $labels.job }} has corrupt data"
+          description: "`tq cluster-status` shows the node and the command that repairs it."
+
       - alert: TqDiskLow
         expr: tq_disk_is_low == 1
         labels: {severity: page}

@@ -253,7 +253,8 @@ class BrokerProcess:
             broker.status.listener_status = self.listener_status
             broker.leadership.disk_watch.set_reserve(DiskReserve(self.disk))
             if self.peers is not None:
-                self.peers.attach(node, broker, self._on_replaced)
+                self.peers.on_replaced = self._on_replaced
+                self.peers.attach(node, broker)
                 stack.callback(self.peers.detach)
             stack.callback(broker.replica.applier.close)
             stack.callback(broker.replica.snapshots.close)

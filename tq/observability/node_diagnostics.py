@@ -492,7 +492,7 @@ def _check_corruption(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     if name not in cluster.corrupt_nodes:
         return []
     state = "keeps serving until it needs that data" if node.get("reachable") else "is not serving"
-    text = f"{name} has corrupt data, and {state}: {cluster.corrupt_nodes[name]}"
+    text = f"has corrupt data, and {state}: {cluster.corrupt_nodes[name]}"
     action, command = "repair it", quote_command("tq cluster add {}", name)
     if cluster.corrupt_nodes.keys() >= cluster.is_reachable.keys():
         action, command = "restore the data, because no node is intact", RESTORE_COMMAND

@@ -114,6 +114,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqReplicasDisagree"}', value: 1}
 
+  - name: a running node reports corrupt data
+    interval: 15s
+    input_series:
+      - {series: 'tq_replicas_corrupt{job="tq", instance="a"}', values: "0 1x20"}
+      - {series: 'tq_replicas_corrupt{job="tq", instance="b"}', values: "0 1x20"}
+    promql_expr_test:
+      - eval_time: 2m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqNodeCorrupt"}', value: 1}
+
   - name: a clock is wrong
     interval: 15s
     input_series:

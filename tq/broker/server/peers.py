@@ -52,6 +52,7 @@ class PeerNetwork:
         """Create the transport. Raise ConfigError if the files in the ``[tls]`` section are unusable."""
         self._log = structlog.get_logger("tq.peers").bind(node=config.node.id)
         self._identity = identity
+        self.on_replaced: Callable[[bytes], None] = lambda _successor: None  # See ``Member``.
         # Routes peer messages to the Raft node and the broker. It is None while those are not running.
         self._member: Member | None = None
         self._configured = [entry for entry in config.cluster.peers if entry.id != config.node.id]
@@ -181,10 +182,10 @@ class PeerNetwork:
                 self.table.send(peer, CHANNEL_STATUS, report.encode())
             await trio.sleep(REPORT_INTERVAL_MS / 1000)
 
-    def attach(self, node: Node, broker: Broker, on_replaced: Callable[[bytes], None]) -> None:
-        """Start delivering peer messages to this Raft node and broker. ``Member`` describes ``on_replaced``."""
+    def attach(self, node: Node, broker: Broker) -> None:
+        """Start delivering peer messages to this Raft node and broker."""
         self._member = Member(self._identity, node, broker, self.table, partial(self._connect_member, node))
-        self._member.on_replaced = on_replaced
+        self._member.on_replaced = self.on_replaced
 
     def detach(self) -> None:
         """Stop delivering peer messages to the Raft node and the broker, because they have stopped."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final
 
@@ -71,7 +72,7 @@ def _count_problems(
         if leadership.is_serving
         else None
     )
-    counts = dict.fromkeys(CODES, 0)
+    counts = Counter(dict.fromkeys(CODES, 0))
     checked = 0
     queues = (_queue_from_row(row) for row in summary.rows if row["name"] in visible)
     limit_rows = [_Limit(view["name"], view["waiting"], view.get("rejections", 0)) for view in limits]

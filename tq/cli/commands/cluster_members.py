@@ -117,8 +117,7 @@ def add(
         # Unchanged members get no request. If one had lost its data since the confirmation, the request would discard
         # its old data directory without asking.
         change.request(client.add_node, [node for node in change.nodes if node not in (*unchanged, *corrupt)])
-        # Each repair needs a quorum of the other voters, so the nodes that have stopped voting come first.
-        for node in sorted(corrupt, key=lambda node: node not in _list_unreachable(status)):
+        for node in corrupt:
             change.repair(node)
         voters = set(change.nodes) & set(plan["voters"])
         # The command waits until these nodes are running. A node whose removal is only withdrawn may stay down.
@@ -318,8 +317,13 @@ def _check_rejected(status: ClusterStatus, names: Sequence[str]) -> None:
 
 
 def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
-    """Exit with an error if one of the existing ``members`` is down, because adding it again would change nothing."""
+    """Exit with an error if one of the existing ``members`` is down or corrupt, and adding it would change nothing."""
     for node in status["nodes"]:
+        if node["id"] in members and node["id"] in find_corrupt_nodes(status):
+            fail(
+                f"cannot repair {node['id']}: the leader has no report of its corruption. Nothing was changed. If the "
+                "leader is older than 0.7.0, run `tq cluster transfer` to an upgraded node. Then try again"
+            )
         if node["id"] in members and is_down(node):
             fail(
                 f"cannot add {node['id']}: it is already a member, but cannot be reached "
