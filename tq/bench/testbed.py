@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Self
 
 import attrs
 
@@ -61,7 +62,7 @@ class BenchCluster:
         self.environ: dict[str, str] = {}  # Additional variables for generators and workers.
         self._load_count = 0
 
-    def __enter__(self) -> BenchCluster:
+    def __enter__(self) -> Self:
         try:
             start_all(self.brokers)
             self.broker = self.wait_for_leader()

@@ -8,6 +8,7 @@ latency, so the machine may be busy.
 from __future__ import annotations
 
 import argparse
+import logging
 import sys
 import time
 from pathlib import Path
@@ -17,7 +18,7 @@ import psutil
 
 from tests.tools.soak import probe
 from tests.tools.soak.growth import Sample, find_growth
-from tq import Client
+from tq import Client, WaitTimeout
 from tq.bench.host_info import read_cpu_seconds, read_memory_mb
 from tq.bench.processes import (
     TQ_COMMAND,
@@ -69,11 +70,15 @@ class Installation:
         return process
 
     def deploy(self, number: int) -> None:
-        """Run a task on a worker with new names. Then stop that worker, or kill it in every third deploy."""
+        """Run tasks on a worker with new names. Then stop that worker, or kill it in every third deploy."""
         name = f"release-{number}"
         worker = self._start(name, "tq", "worker", f"{__package__}.release")
         with Client(self._addresses, timeout=TIMEOUT_S) as client:
-            client.wait(client.submit(name, queue=name).id, timeout=TIMEOUT_S)
+            for type_ in (name, f"{__package__}.release.lasting"):
+                try:
+                    client.wait(client.submit(type_, queue=name).id, timeout=TIMEOUT_S)
+                except WaitTimeout as error:
+                    raise ProcessFailed(f"{name} did not run its task\n{worker.tail()}") from error
             if number % 3:
                 worker.stop(TIMEOUT_S)
             worker.kill_group()
@@ -120,6 +125,7 @@ def main() -> int:
     if options.minutes < 4:
         parser.error("--minutes must be at least 4, because the test compares quarters of the run")
     interrupt_on_sigterm()
+    logging.getLogger("tq.client.waiting").setLevel(logging.ERROR)  # Each deploy waits for its worker to start.
     with Sandbox("tq-soak-") as sandbox:
         print(f"logs and all measurements: {sandbox.keep()}", flush=True)
         installation = Installation(sandbox, options.nodes, options.rate)

@@ -1,4 +1,4 @@
-"""An application in which every name changes with each deploy."""
+"""An application whose names change with each deploy, except for one task type that identifies it."""
 
 from __future__ import annotations
 
@@ -18,6 +18,11 @@ def work() -> None:
     return None
 
 
-@app.on_finished(work, name=f"{RELEASE}.record", queue=RELEASE)
+@app.task(queue=RELEASE, limits=[limit])
+def lasting() -> None:
+    return None
+
+
+@app.on_finished(lasting, name=f"{RELEASE}.record", queue=RELEASE)
 def record(task: Finished[None]) -> None:
     return None
