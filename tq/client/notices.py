@@ -34,7 +34,9 @@ class Notices:
         if waited_ms >= UNREACHABLE_AFTER_MS and not self._is_outage_reported:
             self._is_outage_reported = True
             self._log.warning(
-                "tq is still trying to reach a broker (%s). Check the address, or start a broker with `tq dev`.", reason
+                "tq is still trying to reach a broker (%s). Check the address, and that the brokers are running. For "
+                "development, start one with `tq dev`.",
+                reason,
             )
 
     def on_wait(self) -> None:
