@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -179,3 +180,11 @@ def test_testing_helpers_supply_promise_values(make: Any) -> None:
 def test_promise_can_be_completed_while_its_task_runs() -> None:
     with inline(app, answers={allowed: True}):
         assert ask.submit().result() is True
+
+
+def test_key_that_is_not_a_string_is_named_in_the_error() -> None:
+    key: Any = uuid.uuid4()
+    for call in (lambda: allowed.task(key=key), lambda: allowed.handle(key=key), lambda: allowed.complete(key, True)):
+        with pytest.raises(InvalidRequest) as raised:
+            call()
+        assert raised.value.detail["field"] == "key"

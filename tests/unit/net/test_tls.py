@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -99,6 +101,28 @@ def test_requests_and_api_key_work_over_tls(signer: Signer, connector: Callable[
     with FakeBroker(answer, tls=certified(signer)) as broker:
         connector(f"tqs://{broker.address}", ca_file=signer.ca_file, api_key=KEY)
         assert broker.auths == [["key", KEY]] * (2 if connector is worker else 1)
+
+
+UNDER_GEVENT = """
+import socket, sys
+from tq.net.tls import ClientTls
+from gevent import monkey
+monkey.patch_all()
+from tq import Client
+from tq.protocol.addresses import parse_one
+with Client(sys.argv[1], ca_file=sys.argv[2]) as client:
+    print(client.submit("echo").outcome)
+address = parse_one(sys.argv[1])
+with ClientTls(sys.argv[2]).wrap(socket.create_connection(address, 20), address) as connection:
+    connection.do_handshake()
+    connection.sendall(bytes(1))  # The search for the leader uses this method.
+"""
+
+
+def test_tls_works_when_gevent_patches_after_the_import(signer: Signer) -> None:
+    with FakeBroker(answer, tls=certified(signer)) as broker:
+        argv = [sys.executable, "-c", UNDER_GEVENT, broker.address, signer.ca_file]
+        assert subprocess.check_output(argv, text=True) == "created\n"
 
 
 @each_connector
