@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, Final
 
+from tq.client.operations.outbox import use_outbox
 from tq.errors import TqError
 from tq.model.enums import State
 from tq.model.task_spec import Spec, parse_each
@@ -52,8 +53,9 @@ class Inline(Simulation):
         """Start a worker for the app, and make each of the test's submissions run its tasks before it returns."""
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
         # The virtual clock jumps ahead to run a delayed task. Keep results long enough to survive that jump.
-        for queue in default_queues(app):
-            self.client.set_queue(queue, result_ttl=RETENTION_S, finished_keep=RETENTION_S)
+        with use_outbox(None):  # This write is not the test's own, so it must not cause a warning.
+            for queue in default_queues(app):
+                self.client.set_queue(queue, result_ttl=RETENTION_S, finished_keep=RETENTION_S)
         self._simulated_client.driver.on_work_submitted = self._run_all
 
     def _run_all(self, requests: list[m.Message]) -> None:
