@@ -2,12 +2,12 @@
 
 import json
 import sys
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.cli.commands.test_cron import BorrowedClient
 from tests.unit.cli.fake import run
 from tq import App, Finished, TaskSpec, limits
 from tq.model.named_limits import LimitUse
@@ -53,7 +53,7 @@ def play(broker, *history):
 
 
 def tq(broker, *arguments):
-    return run(BorrowedClient(broker), *arguments)
+    return run(nullcontext(broker.client), *arguments)
 
 
 def notes(broker):

@@ -7,12 +7,12 @@ from uuid import UUID
 
 import pytest
 
+from tests.unit.statemachine.declarations import hook
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, SessionLost
 from tq.model.enums import JOB_CANCEL, Feature
-from tq.model.hooks import HOOK_STATES
-from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Retry, Spec, encode
+from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Retry
 from tq.statemachine import commands as c
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
@@ -24,10 +24,6 @@ from tq.store.tables import Table
 
 OLD, NEW, OTHER = (name.ljust(16, b"-") for name in (b"old", b"new", b"other"))
 CLEANUP = (c.Timer.RESULT_TTL, c.Timer.KEPT, c.Timer.RETENTION)
-
-
-def hook(name="after", states=HOOK_STATES, type="echo", queues=("default",), **fields):
-    return [type, list(queues), list(states), encode(Spec(bytes(16), name, b"", "hooks", **fields))]
 
 
 class HookDriver(Driver):

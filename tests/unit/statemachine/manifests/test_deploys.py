@@ -2,11 +2,11 @@
 
 import pytest
 
+from tests.unit.statemachine.declarations import declaration
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost
 from tq.model.enums import Feature, Outcome, SubmitOutcome
-from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse, Settlement
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -17,10 +17,6 @@ from tq.store.tables import Table
 
 OTHER, THIRD = id_of(1001), id_of(1002)
 TYPES = ("echo", "other", *Feature)
-
-
-def declaration(type_="echo", queue="mail", **options):
-    return TaskDeclaration(type_, queue, encode(Spec(bytes(16), type_, b"", queue, **options))).to_wire()
 
 
 def start(d, session, *tasks, queues=("mail",)):

@@ -2,9 +2,8 @@
 
 import pytest
 
+from tests.unit.statemachine.declarations import declaration, hook
 from tests.unit.statemachine.driver import Driver, id_of
-from tests.unit.statemachine.manifests.test_deploys import declaration
-from tests.unit.statemachine.test_hooks import hook
 from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.errors import InvalidRequest

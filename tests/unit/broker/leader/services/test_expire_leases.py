@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tests.unit.broker.rig import LEASES, SESSION, BrokerRig, complete, lease, task, task_id
+from tests.unit.statemachine.declarations import hook
 from tests.unit.statemachine.driver import Driver, id_of
-from tests.unit.statemachine.test_hooks import hook
 from tq.broker.leader.leases import REPROPOSE_MS, LeaseTable
 from tq.broker.leader.services.expire_leases import LEASES_PER_COMMAND, LeaseExpiryService
 from tq.errors import Backpressure, SessionLost
