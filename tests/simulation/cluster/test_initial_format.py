@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.cluster.restoring import restored
 from tests.simulation.cluster.scripting import ScriptClient, started
 from tq.broker.cluster.format_gate import FormatGate
+from tq.protocol import messages as m
 from tq.statemachine.log_formats import FORMAT
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -38,6 +39,20 @@ def test_cluster_that_had_an_older_node_keeps_its_downgrade_window(monkeypatch):
     cluster = start_with_a_task(monkeypatch, "supported_range", lambda _self: [1, FORMAT - 1])
     cluster.run(REPORT_MS)
     assert cluster.broker(cluster.elect()).remote_nodes.format_gate.format_error(FORMAT) is None
+    assert log_format(cluster) < FORMAT
+
+
+def test_rejoined_node_keeps_the_downgrade_window_as_the_leader(monkeypatch):
+    cluster = start_with_a_task(monkeypatch, "supported_range", lambda _self: [1, FORMAT - 1])
+    client, name = ScriptClient(cluster, cluster.elect()), cluster.followers()[0]
+    cluster.hosts[name].lose_disk()
+    cluster.start(name)
+    cluster.run(3_000)
+    client.call(m.ChangeCluster, "add", {"node": name})
+    cluster.run(5_000)
+    client.call(m.ChangeCluster, "transfer", {"to": name})
+    cluster.run(REPORT_MS)
+    assert cluster.elect() == name
     assert log_format(cluster) < FORMAT
 
 
