@@ -109,7 +109,7 @@ class Cluster:
             not node["reachable"] or node["lag"] or node["checkpointed"] < node["applied"] or node["store_format"] != 2
             for node in client.cluster_status()["nodes"]
         ):
-            time.sleep(0.1)
+            pause_while_alive(self._nodes[0])
 
     def _find_harm(self, node: Broker, finished: set[str]) -> str | None:
         """Use the cluster through ``node`` for as long as it serves, and describe the first wrong response."""

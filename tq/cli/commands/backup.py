@@ -216,7 +216,7 @@ def _download(client: Client, now: Callable[[], float], target: IO[bytes]) -> Ba
     cluster, part = _prepare_on_intact_node(client, now)
     created_ms = int(started_at * 1000)
     header = BackupHeader(
-        part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
+        part.index, part.size, part.digest, created_ms, cluster["id"] or "", cluster["name"], VERSION, part.members
     )
     target.write(header.encode())
     chunks = verify_chunks(_iter_chunks(client, part), header)

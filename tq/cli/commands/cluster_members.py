@@ -432,6 +432,9 @@ def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
             yield f"  {stage:10}{len(voters):>6}{_count_tolerated_failures(voters, unavailable):>20}"
     if down_afterwards:
         yield f"{join_names(down_afterwards)} cannot be reached"
+    for node in plan["replaced"]:
+        if node in plan["voters"] and node not in down:
+            yield f"{node} adds no fault tolerance while it is being repaired"
     if dry_run and plan["replaced"]:
         yield f"the old data directory of {join_names(plan['replaced'])} would be permanently discarded"
 

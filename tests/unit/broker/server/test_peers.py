@@ -70,6 +70,7 @@ class Here:
             config=self.config,
             deadlines=Deadlines(RealClock(), lambda: None),
             status=SimpleNamespace(),
+            remote_nodes=SimpleNamespace(corruption=SimpleNamespace(successor=None)),
             router=SimpleNamespace(address_book=AddressBook(self.config, self.node)),
             leadership=SimpleNamespace(membership=SimpleNamespace(join_requests=SimpleNamespace(entries=[]))),
             on_peer=lambda peer, reachable: self.changes.append((peer, reachable)),
