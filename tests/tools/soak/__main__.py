@@ -74,9 +74,9 @@ class Installation:
         name = f"release-{number}"
         worker = self._start(name, "tq", "worker", f"{__package__}.release")
         with Client(self._addresses, timeout=TIMEOUT_S) as client:
-            for type_ in (name, f"{__package__}.release.lasting"):
+            for type_ in (name, "lasting"):
                 try:
-                    client.wait(client.submit(type_, queue=name).id, timeout=TIMEOUT_S)
+                    client.wait(client.submit(type_, queue=type_).id, timeout=TIMEOUT_S)
                 except WaitTimeout as error:
                     raise ProcessFailed(f"{name} did not run its task\n{worker.tail()}") from error
             if number % 3:

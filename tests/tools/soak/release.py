@@ -1,4 +1,4 @@
-"""An application whose names change with each deploy, except for one task type that identifies it."""
+"""An application whose names change with each deploy, except for one task type and its queue."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ limit = app.limit(RELEASE, rate="100/s")
 
 
 @app.cron("0 2 1 1 *", name=RELEASE)
-@app.task(name=RELEASE, queue=RELEASE, limits=[limit])
+@app.task(name=RELEASE, queue=RELEASE)
 def work() -> None:
     return None
 
 
-@app.task(queue=RELEASE, limits=[limit])
+@app.task(name="lasting", queue="lasting", limits=[limit])
 def lasting() -> None:
     return None
 
