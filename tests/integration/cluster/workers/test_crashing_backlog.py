@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, eventually
-from tests.integration.cluster.workers.test_worker import start_worker
 from tq import Client, Retry, TaskSpec
 
+MODULE = "tests.integration.cluster.workers.worker_handlers"
+ROOT = Path(__file__).parents[4]
 TASKS, WORKERS, KILLERS = 1_000, 4, (100, 450, 800)
 LEASES = {**SHORT_LEASES, "leases": {"lease_ms": 6_000, "session_ms": 6_000, "heartbeat_ms": 1_000}}
 
@@ -17,7 +20,10 @@ def test_only_the_tasks_that_kill_their_worker_are_dead(sandbox: Sandbox) -> Non
         types = ["kill-worker" if number in KILLERS else "outlast-killer" for number in range(TASKS)]
         specs = [TaskSpec(name, b"", retry=Retry(max_attempts=1)) for name in types]
         ids = [submitted.id for submitted in client.submit_many(specs)]
-        workers = [start_worker(sandbox, broker, f"worker-{n}", "--concurrency", "16") for n in range(WORKERS)]
+        workers = [
+            sandbox.worker(broker, MODULE, "--concurrency", "16", name=f"worker-{n}", path=[ROOT])
+            for n in range(WORKERS)
+        ]
 
         def supervise() -> bool:
             for worker in workers:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import pytest
+import trio
 
 from tests.unit.broker.rig import LEASES, BrokerRig, complete, task, task_id
 from tq import App, Retry, current, step
 from tq.model.enums import Feature
 from tq.testing import cluster
-from tq.verdicts import Stopped
 
 
 def pause_during_attempt(*features: Feature):
@@ -50,18 +48,18 @@ def test_other_workers_attempt_times_out_punctually_during_the_grace_period():
 def test_restarted_broker_rejects_partial_results(is_step):
     app = App()
 
-    def count_pages() -> str:
+    async def count_pages() -> str:
         if current().attempt > 1:
             return "all"
-        with suppress(Stopped):
-            current().wait_cancelled(60)
+        with trio.CancelScope(shield=True):
+            await trio.sleep(7)
         return "some"
 
     read = step(name="count")(count_pages) if is_step else count_pages
 
     @app.task(name="scan", timeout=6)
-    def scan() -> str:
-        return read()
+    async def scan() -> str:
+        return await read()
 
     with cluster() as simulation:
         simulation.worker(app)
@@ -74,8 +72,8 @@ def test_restarted_broker_accepts_a_result_that_was_ready_in_time():
     app = App()
 
     @app.task(name="charge", timeout=6, retry=Retry(max_attempts=1))
-    def charge() -> str:
-        current().wait_cancelled(3)
+    async def charge() -> str:
+        await trio.sleep(3)
         return "charged"
 
     with cluster() as simulation:
@@ -87,6 +85,7 @@ def test_restarted_broker_accepts_a_result_that_was_ready_in_time():
 
 def restart_brokers(simulation, down_s: float) -> None:
     simulation.advance(1)
+    assert [queue.running for queue in simulation.client.queues()] == [1]
     for node in simulation.nodes:
         simulation.kill(node)
     simulation.advance(down_s)

@@ -40,7 +40,7 @@ running    snooze       scheduled cancelled
 running    follow       waiting
 running    wait         waiting
 running    continue     pending
-running    crash        pending dead cancelled
+running    crash        pending scheduled dead cancelled
 running    cancel       running
 running    grace        cancelled
 waiting    cancel       cancelled
