@@ -44,7 +44,7 @@ from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.decode import encode
+from tq.statemachine.decode import to_array
 from tq.statemachine.durable import continue_as_new, record_ids, undo
 from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.views import last_log_lines
@@ -106,7 +106,8 @@ class WorkerHandlers:
             respond(result, index)
             return
         command = remaining.pop(0)
-        operations, size = max(1, len(command.declarations)), len(encode(command))
+        # The text is longer than the command's CBOR, but faster to produce.
+        operations, size = max(1, len(command.declarations)), len(ascii(to_array(command)))
         try:
             self._leadership.propose(command, operations, size, partial(self._declare_next, remaining, respond))
         except TqError as error:

@@ -131,12 +131,8 @@ class HookIndex:
     def flush(self, txn: Txn) -> None:
         """Store the routes of the changed types."""
         for type_ in sorted(self.unsaved):
-            rows = [
-                [queue, [[item.states, item.template, item.position, item.sessions] for item in versions]]
-                for queue, versions in self.by_type.get(type_, {}).items()
-            ]
-            if rows:
-                txn.put(Table.KEYS, keys.hooks_of(type_), cbor.dumps([type_, rows]))
+            if type_ in self.by_type:
+                txn.put(Table.KEYS, keys.hooks_of(type_), _encode_row(type_, self.by_type[type_]))
             else:
                 txn.delete(Table.KEYS, keys.hooks_of(type_))
         self.unsaved.clear()
@@ -151,3 +147,15 @@ class HookIndex:
                 HookView(type=type_, queue=queue, hook=task.type, hook_queue=task.queue, states=newest.states, workers=newest.sessions)
             )  # fmt: skip
         return views
+
+
+def _encode_row(type_: str, routes: dict[str, list[Version]]) -> bytes:
+    """Encode a type's row. Most of its routes have equal versions, which are encoded only once."""
+    pair = cbor.array_header(2)
+    parts, previous, encoded = [pair, cbor.dumps(type_), cbor.array_header(len(routes))], None, b""
+    for queue, versions in routes.items():
+        if versions != previous:
+            previous = versions
+            encoded = cbor.dumps([[item.states, item.template, item.position, item.sessions] for item in versions])
+        parts += (pair, cbor.dumps(queue), encoded)
+    return b"".join(parts)
