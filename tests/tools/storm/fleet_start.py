@@ -20,6 +20,7 @@ from tq.bench.host_info import read_cpu_seconds, read_memory_mb
 from tq.bench.measurements import summarize_latencies
 from tq.bench.processes import interrupt_on_sigterm
 from tq.bench.testbed import BenchCluster
+from tq.errors import from_wire
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode
 from tq.protocol.frames import HEADER_BYTES
@@ -83,7 +84,8 @@ async def run_fleet(cluster: BenchCluster, frames: Frames, size: int, within_s: 
         async def request(frame: bytes) -> None:
             writer.write(frame.replace(registration.session, session))
             while (reply := await read_frame(reader))[LENGTH_BYTES] != frame[LENGTH_BYTES] | REPLY_BIT:
-                assert reply[LENGTH_BYTES] != m.ErrorReply.TYPE, reply
+                if isinstance(message := decode(reply[LENGTH_BYTES], reply[HEADER_BYTES:]), m.ErrorReply):
+                    raise from_wire(message.error)  # An election ends the run in this way.
 
         with closing(writer):
             for kind in (m.Hello, m.RegisterWorker, m.DeclareCrons):

@@ -35,6 +35,7 @@ from tq.util.receive_budget import SMALL_BYTES, ReceiveBudget
 ACCEPTS_MAX = 64  # Connections accepted before yielding to the event loop.
 HANDSHAKE_STEPS_MAX = 8  # Per turn of the event loop. A step takes up to a few milliseconds.
 READS_MAX = 128  # The connections that are read in one turn.
+FIRST_READS_MAX = 16  # The same for first requests, because decoding a large registration takes milliseconds.
 DEADLINE_UPDATE_S = 1.0  # Moving the idle deadline after every read would cost more than the read.
 LOG_INTERVAL_S = 1.0
 HTTP_WRONG_PORT_RESPONSE: Final = (
@@ -111,6 +112,7 @@ class _Listener:
         self.is_unix = is_unix
         self.handshake_steps = TurnLimiter(HANDSHAKE_STEPS_MAX)
         self.reads = TurnLimiter(READS_MAX)
+        self.first_reads = TurnLimiter(FIRST_READS_MAX)
         self._accepted_count = 0  # The number of connections accepted so far.
         self._nursery = nursery
         self.throttle = AcceptLimiter(connection_limits.preauth_throttle, trio.current_time())
@@ -309,8 +311,10 @@ async def _read_requests(
                     if not framing.handle_buffered_requests(handler, connection):
                         break
                     continue
+                is_first = not connection.has_sent_request and connection.protocol.state is State.OPEN
+                reads = server.first_reads if is_first else server.reads
                 # Detecting TLS may already have read the first bytes. Handle those before reading more.
-                data = early_data or await transport.receive(uploads.next_read_size(connection), server.reads)
+                data = early_data or await transport.receive(uploads.next_read_size(connection), reads)
                 early_data = b""
                 if not receive(connection, data):
                     break

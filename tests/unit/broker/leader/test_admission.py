@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+
 import attrs
 import pytest
+import trio
 
 from tests.unit.broker.rig import SESSION, BrokerRig, Peer, complete, lease, task, task_id
 from tests.unit.broker.server.listener import running
@@ -160,3 +163,16 @@ async def test_listener_resumes_a_paused_connection():
         await client.stream.send_all(b"".join(client.protocol.send(m.SubmitTask(rid, [task(rid)])) for rid in rids))
         for rid in rids:
             assert (await client.answer(rid)).items == [0]
+
+
+async def test_registrations_are_decoded_over_several_turns():
+    async with running() as run:
+        fleet = [await run.connect() for _ in range(100)]
+        counts = [run.rig.broker.request_count]
+        for number, client in enumerate(fleet):  # Nothing is awaited, so all requests arrive in the same turn.
+            request = m.RegisterWorker(9, b"%016d" % number, "new", ["work"], ["default"])
+            os.write(client.stream.socket.fileno(), client.protocol.send(request))
+        while counts[-1] < counts[0] + len(fleet):
+            await trio.lowlevel.checkpoint()
+            counts.append(run.rig.broker.request_count)
+        assert sum(count > counts[0] for count in counts) > 3
