@@ -69,8 +69,7 @@ class Submission:
 
     def _send_as_child(self) -> Effects[Submitted | None]:
         # Only a batch names its parent, which makes the broker retain the task for as long as replays can repeat it.
-        submitted: Submitted
-        (submitted,) = yield as_parent(self._parent, client_call(self._app, Client.submit_many, [self._spec]))
+        (submitted,) = yield from as_parent(self._parent, client_call(self._app, Client.submit_many, [self._spec]))
         # A conflict is a repeat too, because a replay can have other headers, another start time or another nonce.
         if submitted.id == self.id and submitted.outcome in ("duplicate", "conflict"):
             return None
