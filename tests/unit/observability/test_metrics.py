@@ -12,7 +12,7 @@ from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.unit.broker.cost import count_bytecodes
-from tests.unit.broker.rig import event_counts
+from tests.unit.broker.rig import cron_task, event_counts
 from tests.unit.raft.rig import open_node
 from tests.unit.statemachine.driver import id_of
 from tq.auth.permissions import ALL_QUEUES, QueueScope
@@ -333,6 +333,11 @@ def test_documentation_lists_exactly_the_metrics(rig: Rig) -> None:
     # This gives the labelled metrics a sample.
     rig.do(c.QueueSet(b"operation-------", "default", "ana", [["max_length", 7]]))
     rig.do(c.LimitChange("api", "set", None, "rate", "9/s", 0))
+    rig.do(c.CronSet(id_of(2), "sync", {"expression": "@every 1s", "task": cron_task()}, "ana"))
+    for _ in range(30):
+        rig.clock.advance_ms(100)
+        rig.broker.tick()
+        rig.run()
     rig.submit(1)
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
     real = []
