@@ -21,6 +21,7 @@ if sys.platform != "win32":
 HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = () if IS_WINDOWS else (vars(signal)["SIGHUP"],)
 """The signal that a process receives when its terminal closes. Windows has none."""
 PR_SET_PDEATHSIG: Final = 1
+SIGACTION_WORDS: Final = 64  # More than any `struct sigaction`, whose first field is the handler.
 STAT_START_TIME: Final = 19  # The index among the fields that follow the name in /proc/PID/stat.
 
 
@@ -34,6 +35,17 @@ def call_before_fork(function: Callable[[], None]) -> None:
     """Call ``function`` in the parent before every fork. Windows has no forks."""
     if sys.platform != "win32":
         os.register_at_fork(before=function)
+
+
+def has_default_action(number: int) -> bool:
+    """Return whether nothing handles a signal. Unlike ``signal.getsignal``, this sees native libraries' handlers."""
+    if sys.platform == "win32":
+        return signal.getsignal(number) is signal.SIG_DFL
+    else:
+        import ctypes
+
+        action = (ctypes.c_void_p * SIGACTION_WORDS)()
+        return ctypes.CDLL(None).sigaction(number, None, action) == 0 and action[0] is None
 
 
 def kill_when_parent_dies() -> None:
