@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from tq.errors import NotInHandler
@@ -80,10 +81,13 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 class LazyFactory:
-    """A factory that was registered with ``lazy=True``."""
+    """A factory that was registered with ``lazy=True``. Its resource is created inside ``with around()``."""
 
-    def __init__(self, factory: Callable[..., Any]) -> None:
+    def __init__(
+        self, factory: Callable[..., Any], around: Callable[[], AbstractContextManager[None]] = nullcontext
+    ) -> None:
         self.__wrapped__ = factory
+        self.around = around
 
     def __call__(self) -> Any:
         return self.__wrapped__()

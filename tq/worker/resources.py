@@ -137,6 +137,16 @@ def is_async_factory(factory: Factory) -> bool:
 # ---- creating and closing -----------------------------------------------------------------------------
 
 
+def wrap_lazy_factories(
+    factories: Mapping[str, Factory], around: Callable[[], AbstractContextManager[None]]
+) -> dict[str, Factory]:
+    """Return the factories, of which the lazy ones create their resources inside ``with around()``."""
+    return {
+        name: LazyFactory(factory.__wrapped__, around) if isinstance(factory, LazyFactory) else factory
+        for name, factory in factories.items()
+    }
+
+
 def create_resources(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStack) -> dict[str, Any]:
     """Call the named synchronous factories, and return their resources by name.
 
@@ -151,7 +161,7 @@ def create_resources(names: Iterable[str], factories: Mapping[str, Factory], sta
 
 def _create(name: str, factory: Factory, stack: ExitStack) -> Any:
     if isinstance(factory, LazyFactory):
-        return LazyResource(partial(_create, name, factory.__wrapped__), stack)
+        return LazyResource(partial(_create_lazy, name, factory), stack)
     try:
         created: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
         # This matches what `contextmanager` creates. Any other context manager is the resource itself.
@@ -162,6 +172,11 @@ def _create(name: str, factory: Factory, stack: ExitStack) -> Any:
         raise _creation_error(name, error) from error
     stack.callback(_close, name, created.__exit__)
     return resource
+
+
+def _create_lazy(name: str, factory: LazyFactory, stack: ExitStack) -> Any:
+    with factory.around():
+        return _create(name, factory.__wrapped__, stack)
 
 
 async def create_async_resources(
@@ -177,7 +192,7 @@ async def create_async_resources(
 
 async def _create_async(name: str, factory: Factory, stack: AsyncExitStack) -> Any:
     if isinstance(factory, LazyFactory):
-        return AsyncLazyResource(partial(_create_async, name, factory.__wrapped__), stack)
+        return AsyncLazyResource(partial(_create_lazy_async, name, factory), stack)
     try:
         created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
         # A generator factory has produced an `asynccontextmanager` object, which is an instance of both these classes.
@@ -189,6 +204,11 @@ async def _create_async(name: str, factory: Factory, stack: AsyncExitStack) -> A
         raise _creation_error(name, error) from error
     stack.push_async_callback(_close_async, name, created.__aexit__)
     return resource
+
+
+async def _create_lazy_async(name: str, factory: LazyFactory, stack: AsyncExitStack) -> Any:
+    with factory.around():
+        return await _create_async(name, factory.__wrapped__, stack)
 
 
 def _close(name: str, close: Callable[[None, None, None], object]) -> None:

@@ -145,6 +145,7 @@ class Worker:
         self._process_state = WorkerProcessState()
         self._roster = roster or Roster()
         self._guard = guard or SubprocessGuard()
+        self._factories = resources.wrap_lazy_factories(loaded.resources, self._guard.creating_resource)
 
     @property
     def _fork_server(self) -> ForkServer | None:
@@ -394,7 +395,7 @@ class Worker:
 
     async def _create_resources(self, stack: AsyncExitStack) -> dict[str, Any]:
         """Create the injected resources of the main process and the trio loop, and return them by name."""
-        factories = self._loaded.resources
+        factories = self._factories
         resource_values = resources.create_resources(
             self._resource_plan.process, factories, stack.enter_context(ExitStack())
         )
@@ -419,7 +420,7 @@ class Worker:
         stack.callback(asyncio_executor.close)
         # A forced exit reads these queues to report the outcomes that the event loop has not processed.
         self._completion_queues.append(asyncio_executor.completions)
-        resource_values |= asyncio_executor.open({name: self._loaded.resources[name] for name in names})
+        resource_values |= asyncio_executor.open({name: self._factories[name] for name in names})
         # The watchdog is a thread that detects when a handler blocks an event loop.
         self._watchdog.loops.append(WatchedLoop("asyncio", asyncio_executor.thread_id, asyncio_executor.post))
         return asyncio_executor

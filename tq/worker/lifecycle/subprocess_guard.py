@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import psutil
@@ -28,6 +29,7 @@ class SubprocessGuard:
         self.pipe = Descriptor.inherit(PIPE_VARIABLE)
         self._scope: sweeper.Scope | None = None
         self._selected: sweeper.Scope | None = None  # The part of the scope that even a graceful shutdown ends.
+        self._resource_programs: set[tuple[int, float]] = set()
 
     def start(self) -> None:
         pid, group = os.getpid(), os.getpgrp()
@@ -59,6 +61,22 @@ class SubprocessGuard:
             self._scope.child_groups.clear()
             self._send_scope()
 
+    @contextmanager
+    def creating_resource(self) -> Iterator[None]:
+        """Exclude the programs that start in this block from ``select``, so that their resource can close them."""
+        earlier = self._list_programs()
+        yield
+        self._resource_programs.update(self._list_programs() - earlier)
+
+    def _list_programs(self) -> set[tuple[int, float]]:
+        """Return the ID and start time of each process in the worker's group. An ID alone can be reused."""
+        programs = set()
+        with suppress(OSError):  # No descriptor is free to read /proc.
+            for pid in () if self._scope is None else sweeper.list_members([self._scope.worker_group]):
+                with suppress(OSError, psutil.Error):  # The process has exited.
+                    programs.add((pid, portability.process_start_s(pid)))
+        return programs
+
     def select(self, age_s_max: float | None, child_pids: list[int]) -> None:
         """Select the subprocesses, including future ones, that may belong to the attempts that a shutdown interrupts.
 
@@ -76,8 +94,10 @@ class SubprocessGuard:
             with suppress(OSError, psutil.Error):  # The process has exited.
                 if _is_pool_helper(pid, [scope.worker_pid, *child_pids]):
                     spared.append(pid)
-                elif own_group == group and pid not in spared and portability.process_start_s(pid) < started_after_s:
-                    survivors.append(pid)
+                elif own_group == group and pid not in spared:
+                    start_s = portability.process_start_s(pid)
+                    if start_s < started_after_s or (pid, start_s) in self._resource_programs:
+                        survivors.append(pid)
         self._selected = sweeper.Scope(scope.worker_pid, group, spared, child_pids, survivors)
 
     def find_selected(self) -> set[int]:

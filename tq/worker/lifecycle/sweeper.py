@@ -28,7 +28,7 @@ class Scope(NamedTuple):
     Attributes:
         spared: The processes that were in the worker's group before any task ran, such as the rest of a pipeline.
         child_groups: The groups that the worker's child processes lead.
-        survivors: The programs of earlier tasks that are spared together with their descendants.
+        survivors: The programs of earlier tasks and of resources, which are spared together with their descendants.
     """
 
     worker_pid: int

@@ -6,12 +6,15 @@ import os
 import resource
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import trio
 
+import tq
 from tests.integration.cluster.workers.restart_handlers import HANDLERS, hold, mark
 from tq import Snooze
 from tq.worker import core
+from tq.worker.handlers import resource_decorator
 from tq.worker.lifecycle import shutdown
 
 if "SLOW_CLEANUP" in os.environ:  # A busy machine must not decide whether a cleanup finishes.
@@ -78,6 +81,30 @@ def start_server(payload, ctx):
     """Leave a program running, which starts a child of its own once the task "thread" has started."""
     script = "sleep 0.1; echo; until [ -e thread.started ]; do sleep 0.05; done; sleep 120 & echo $$ $! > $0; wait"
     subprocess.Popen(["sh", "-c", script, "server.started"], stdout=subprocess.PIPE).stdout.readline()
+
+
+@contextmanager
+def open_sorter(path):
+    """Start a program that writes its output only when it is closed."""
+    with subprocess.Popen(["sort", "-o", path], stdin=subprocess.PIPE) as sorter:
+        yield sorter.stdin
+
+
+@resource_decorator(HANDLERS.resources, "sorter", lazy=True)
+def create_sorter():
+    return open_sorter("sync.sorted")
+
+
+@resource_decorator(HANDLERS.resources, "async_sorter", lazy=True)
+async def create_async_sorter():
+    with open_sorter("async.sorted") as sorter:
+        yield sorter
+
+
+@HANDLERS.handler("sort", executor="asyncio")
+async def sort(payload, ctx, sorter=tq.resource(), async_sorter=tq.resource()):
+    sorter.write(payload)
+    async_sorter.write(payload)
 
 
 def check_launcher(payload, ctx):

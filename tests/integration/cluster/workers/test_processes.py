@@ -59,6 +59,14 @@ def test_shutdown_ends_only_the_subprocesses_of_returned_tasks(rig: RestartRig) 
             os.kill(pid, signal.SIGKILL)
 
 
+def test_shutdown_lets_lazy_resources_close_their_programs(rig: RestartRig) -> None:
+    worker = rig.start("--drain", "0s")
+    rig.begin("hold", "long")
+    rig.result(rig.submit("sort", "b\na\n"))
+    assert worker.stop() == 0
+    assert [path.read_text() for path in rig.sandbox.folder.glob("*.sorted")] == ["a\nb\n"] * 2
+
+
 def test_crash_shows_its_signal_and_stack(rig: RestartRig) -> None:
     worker = rig.start()
     id = rig.submit("segfault.process")
