@@ -112,6 +112,8 @@ class Admission:
             return None
         if connection in self._waiting:
             return self._waiting[connection][0]
+        if not self._context.router.is_serving:
+            return None  # A forwarded request waits for its turn on the leader.
         if message.__class__ is m.SubmitTask:
             return self._submissions
         if isinstance(message, m.RegisterWorker) and message.session not in self._leases.sessions:
@@ -147,7 +149,8 @@ class Admission:
             del line.connections[connection], self._waiting[connection]
             connection.resume()
         # A client may disconnect without awaiting the response. Its other requests could start waits that nothing ends.
-        if not connection.is_closed or message.__class__ is m.SubmitTask:
+        # Forwarding a submission would likewise open a relayed connection that nothing closes.
+        if not connection.is_closed or (message.__class__ is m.SubmitTask and self._context.router.is_serving):
             self.waited_s = self._context.clock.monotonic_s() - arrived_s
             self._admit(line, connection, message, size)
             self.waited_s = 0.0

@@ -12,6 +12,7 @@ from tests.unit.broker.rig import SESSION, BrokerRig, Peer, complete, lease, tas
 from tests.unit.broker.server.listener import running
 from tq import limits
 from tq.broker.core import framing
+from tq.broker.core.routing import LeaderState, Router
 from tq.broker.leader.admission import PAUSE_REQUESTS
 from tq.errors import Backpressure
 from tq.protocol import messages as m
@@ -127,6 +128,34 @@ def test_closed_connection_keeps_its_submissions_but_starts_no_wait(rig):
     rig.settle()
     assert rig.connect().state(task_id(300)) == "pending"
     assert not len(rig.broker.replica.waits)
+
+
+def become_follower(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Make the broker forward requests, and return the list that receives its messages to the leader."""
+    sent: list[bytes] = []
+    rig.broker.router.is_serving = False
+    monkeypatch.setattr(Router, "leader_state", LeaderState.REMOTE)
+    monkeypatch.setattr(rig.broker.remote_nodes.relay, "_send", lambda _peer, data: sent.append(data) or True)
+    return sent
+
+
+def test_follower_forwards_a_flood_before_its_client_can_disconnect(rig, monkeypatch):
+    peer = rig.connect()
+    sent = become_follower(rig, monkeypatch)
+    flood(peer, 300)
+    peer.serve()
+    assert len(sent) == 300
+
+
+def test_former_leader_opens_no_relay_for_a_closed_connection(rig, monkeypatch):
+    peer = rig.connect()
+    flood(peer, 300)
+    peer.serve()
+    peer.connection.close()
+    become_follower(rig, monkeypatch)
+    rig.settle()
+    assert not rig.broker.dispatcher.admission
+    assert rig.broker.remote_nodes.relay.statistics()["outgoing"] == 0
 
 
 def test_stopping_broker_responds_to_every_waiting_request(rig):
