@@ -2,7 +2,7 @@
 
 A repair is an ordinary replacement (``node_replacement.py``) with the incarnation that the member has offered in its
 report. The member changes nothing until a peer rejects its old directory, which happens only once the replacement is
-committed. It then moves its files aside and joins like an empty node.
+committed, or if the directory is an outdated copy. It then moves its files aside and joins like an empty node.
 """
 
 from __future__ import annotations
