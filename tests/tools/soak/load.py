@@ -63,7 +63,7 @@ def operate(name: str) -> None:
         client.explain(client.submit(name, queue=name).id)
         client.cancel_where(queue=name)
         client.resume(name)
-        client.set_cron(name, "0 2 1 1 *", "yearly")  # New task types would take hours to fill a cache.
+        client.set_cron(name, "0 2 1 1 *", name)
         client.remove_cron(name)
         client.set_limit("tenants", key=name, concurrency=1)
         client.unset_limit("tenants", key=name)
