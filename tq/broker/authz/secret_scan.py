@@ -38,7 +38,6 @@ EXEMPT_MESSAGES: Final = frozenset(
 WORKER_INFO_FIELD: Final = "info"
 """The field in which a worker describes itself. It is masked instead of checked."""
 NON_TEXT_TYPES: Final = frozenset({int, bool, bytes, type(None)})
-_SECRET_PREFIXES: Final = (b"tq_", b"tql_")
 _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 
@@ -51,12 +50,9 @@ def check_message(message: m.Message) -> None:
 
 def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:
     """Return an error, by position, for each encoded task that contains a secret outside its payload."""
-    # Every tq secret starts with one of two prefixes, so a quick search for them avoids parsing most tasks.
-    return {
-        position: error
-        for position, raw in enumerate(specs)
-        if (_SECRET_PREFIXES[0] in raw or _SECRET_PREFIXES[1] in raw) and (error := _scan_spec(raw)) is not None
-    }
+    if not any(map(_SECRET_CANDIDATE.search, specs)):
+        return {}
+    return {position: error for position, raw in enumerate(specs) if (error := _scan_spec(raw)) is not None}
 
 
 def mask_values(info: Mapping[str, Any]) -> dict[str, Any]:

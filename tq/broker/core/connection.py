@@ -107,7 +107,7 @@ class Connection:
         # Releases the leases of tasks whose reply never reached the worker.
         self._release_undelivered = release_undelivered
         self._unsent: deque[bytes | memoryview] = deque()
-        self._unsent_bytes = 0
+        self.unsent_bytes = 0
         self._sent_bytes = 0  # The total since the connection opened.
         # The unwritten replies that lease tasks to a worker, as (value of ``_sent_bytes`` once the reply is written,
         # session, grants).
@@ -128,7 +128,7 @@ class Connection:
         """Queue a message for the next ``flush``. Return False if the connection is closed."""
         if self.is_closed:
             return False
-        if self._unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
+        if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
             # ``flush`` disconnects a slow reader too, but one log entry's responses can far exceed the limit by then.
             self.close()
             return False
@@ -214,7 +214,7 @@ class Connection:
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
-            reply_end = self._sent_bytes + self._unsent_bytes
+            reply_end = self._sent_bytes + self.unsent_bytes
             self._unsent_grants.append((reply_end, session, grants))
         elif grants:
             self._release_undelivered(session, grants)
@@ -222,7 +222,7 @@ class Connection:
     def _enqueue(self, data: bytes) -> None:
         """Buffer bytes for sending, and add this connection to the set of connections that the broker must flush."""
         self._unsent.append(data)
-        self._unsent_bytes += len(data)
+        self.unsent_bytes += len(data)
         self._unflushed[self] = None
 
     def flush(self) -> None:
@@ -239,14 +239,14 @@ class Connection:
                 self.close()
                 return
             self._sent_bytes += sent
-            self._unsent_bytes -= sent
+            self.unsent_bytes -= sent
             if sent < len(data):
                 self._unsent.appendleft(memoryview(data)[sent:])  # A view avoids copying the rest on every try.
                 break
         # Task assignments that were written completely no longer need to be released if the connection closes.
         while self._unsent_grants and self._unsent_grants[0][0] <= self._sent_bytes:
             self._unsent_grants.popleft()
-        if self._unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
+        if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
             self.close()
         elif self._unsent and self.on_write_blocked is not None:
             self.on_write_blocked(self)
@@ -265,10 +265,6 @@ class Connection:
             parts.append(self._unsent.popleft())
             size += len(parts[-1])
         return b"".join(parts)
-
-    @property
-    def unsent_bytes(self) -> int:
-        return self._unsent_bytes
 
     # ---- closing -----------------------------------------------------------------------------------
 
@@ -289,7 +285,7 @@ class Connection:
         self.resume()  # The reader must notice that the connection is closed.
         self._sink.close()
         self._unsent.clear()
-        self._unsent_bytes = 0
+        self.unsent_bytes = 0
         while self._unsent_grants:
             _reply_end, session, grants = self._unsent_grants.popleft()
             self._release_undelivered(session, grants)

@@ -189,7 +189,7 @@ class _Listener:
         transport = SocketTransport(sock, is_plaintext=self.tls is None)
         connection = Connection(transport, peer, self.owner.unflushed, self.owner.release_undelivered)
         connection.is_handshaking = self.tls is not None
-        connection.now_s = trio.current_time
+        connection.now_s = trio.lowlevel.current_clock().current_time  # Cheaper than ``trio.current_time``.
         writer = _Writer(self._nursery, connection, sock)
         connection.on_write_blocked = writer.start
         # Before the socket is closed, wake the trio tasks that are waiting on it.
@@ -333,7 +333,7 @@ async def _read_requests(
                     next_timeout_update_s = 0.0  # Make the check below set the idle timeout again.
                 elif connection in uploads:
                     uploads.release(connection)
-                now_s = trio.current_time()
+                now_s = connection.now_s()
                 # The client has completed HELLO. Extend its idle timeout, and pass its requests directly to the owner.
                 if now_s >= next_timeout_update_s and connection.protocol.state is State.OPEN:
                     next_timeout_update_s = now_s + DEADLINE_UPDATE_S
