@@ -262,10 +262,12 @@ class MembershipCommand:
             return not plan["steps"] and _is_usable(plan, status, node) and node not in find_corrupt_nodes(status)
 
         self.request(self._client.add_node, [node])
-        self.wait_until(is_repaired)
+        self.wait_until(is_repaired, repairing=node)
         print_message(f"{node} is repaired. Its old files are in a lost-N subdirectory of its data directory")
 
-    def wait_until(self, is_done: Callable[[Plan, ClusterStatus], bool]) -> tuple[Plan, ClusterStatus]:
+    def wait_until(
+        self, is_done: Callable[[Plan, ClusterStatus], bool], *, repairing: str | None = None
+    ) -> tuple[Plan, ClusterStatus]:
         """Poll the cluster until ``is_done`` returns True for the membership change, and return the final plan and
         status.
 
@@ -279,7 +281,7 @@ class MembershipCommand:
                     plan, status = self._client.plan_nodes(), self._fetch_status()
                     if is_done(plan, status):
                         return plan, status
-                    progress = _describe_progress(plan, status)
+                    progress = _describe_progress(plan, status, repairing)
                 except (Backpressure, BrokerUnavailable, NotLeader) as error:
                     progress = f"waiting for the cluster: {error.message}"  # The next leader continues the change.
                 if self._env.now() >= report_at:
@@ -360,9 +362,12 @@ def _list_future_voters(plan: Plan) -> list[str]:
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
 
 
-def _describe_progress(plan: Plan, status: ClusterStatus) -> str:
+def _describe_progress(plan: Plan, status: ClusterStatus, repairing: str | None) -> str:
     """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
     nodes = [] if get_removed_responder(status) else status["nodes"]
+    if [node["id"] for node in nodes if is_down(node)] == [repairing]:
+        # The members reject the old directory as a part of the repair, so the advice in that rejection does not apply.
+        return f"waiting for {repairing} to rejoin automatically. If it does not, check its broker's log"
     # ``node["copy"]`` has the progress of a node that is still copying the cluster's data.
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
     obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]

@@ -202,6 +202,21 @@ def test_member_with_an_empty_directory_is_replaced_after_confirmation() -> None
     assert "b is a voter. The cluster tolerates 1 node failure" in result.stderr
 
 
+def test_repair_does_not_report_the_expected_rejection_of_the_old_directory() -> None:
+    class RepairedCluster(Cluster):
+        def pause(self, seconds: float) -> None:
+            super().pause(seconds)
+            self.fields.pop("a", None)
+
+    cluster, rejection = RepairedCluster(), "Start b with the rebuilt directory"
+    cluster.emptied = ["b"]
+    cluster.fields = {"a": {"corrupt_nodes": {"b": "wrong checksum"}}, "b": {"reason": rejection}}
+    result = cluster.run("add", "b", "--yes")
+    assert (result.exit_code, cluster.requests) == (0, ["b"])
+    assert "waiting for b" in result.stderr
+    assert rejection not in result.stderr
+
+
 DOWN = {"reachable": False, "reason": "the peer has a different cluster secret"}
 
 
