@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
+import attrs
 import typer
 
 from tq.cli import times
@@ -105,6 +106,9 @@ def status(
 
         def fetch() -> StatusReport:
             cluster_status = normalize_status(client.cluster_status())
+            cluster = cluster_status["cluster"]
+            if cluster.get("waits") and (report := _fetch_from_member(context, common, cluster["answered_by"])):
+                return report
             return cluster_status, fetch_problems(client, cluster_status)
 
         fetch_and_print(
@@ -279,6 +283,26 @@ def _build_row(node: NodeStatus) -> dict[str, Any]:
     if node.get("uptime_ms") is not None:
         row["uptime"] = times.format_duration(node["uptime_ms"] // 1000)
     return row
+
+
+def _fetch_from_member(context: typer.Context, common: CommonOptions, waiting_node: str) -> StatusReport | None:
+    """Return the report of the first broker whose cluster has a leader and includes ``waiting_node``, if any.
+
+    A node that has lost its disk reports that there is no cluster, even while the other members are serving.
+    """
+    addresses = (common.brokers or "").split(",")
+    timeout_s = min(common.timeout, DIAGNOSTICS_TIMEOUT_S)
+    for first in range(1, len(addresses)):
+        # The list stays complete, because a scheme or an API key in one address applies to all of them.
+        brokers = ",".join(addresses[first:] + addresses[:first])
+        try:
+            with connect(context, attrs.evolve(common, brokers=brokers, timeout=timeout_s)) as client:
+                status = normalize_status(client.cluster_status())
+                if status["cluster"].get("leader") and any(node["id"] == waiting_node for node in status["nodes"]):
+                    return status, fetch_problems(client, status)
+        except TqError:
+            continue  # The waiting node's own report lists the peers that are down.
+    return None
 
 
 def fetch_problems(client: Client, status: ClusterStatus) -> list[Problem]:

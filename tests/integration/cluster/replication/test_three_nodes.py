@@ -277,6 +277,8 @@ def test_node_with_an_empty_data_directory_is_rejected(sandbox: Sandbox) -> None
     status = tq("cluster-status", brokers=wiped.address).stderr
     assert "has not formed" in status
     assert "cannot rejoin the cluster, because its data directory" in status
+    status = tq("cluster-status", brokers=",".join(node.address for node in [wiped, *others])).stderr
+    assert status.startswith("Degraded."), status
     with Client([node.address for node in others]) as client:
         assert client.submit("echo", b"x").outcome == "created"
 
