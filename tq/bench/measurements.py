@@ -18,7 +18,7 @@ class Measurement:
         budget: The target, or None if there is none.
         better: Whether a ``higher`` or ``lower`` value is better.
         others: The percentage of all cores that other processes used during the measurement.
-        is_headline: Whether the result is included in docs/reference/performance.md.
+        is_headline: Whether the result is included in the table that ``--output`` writes.
         without: The baseline, measured without the feature under test.
     """
 

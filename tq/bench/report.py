@@ -1,4 +1,4 @@
-"""Formats benchmark results as text, JSON and the Markdown tables in docs/reference/performance.md."""
+"""Formats benchmark results as text, JSON and Markdown tables."""
 
 from __future__ import annotations
 

@@ -49,7 +49,9 @@ def main(arguments: list[str]) -> int:
     ):
         print(
             f"tq bench: cannot write to {options.output}: it does not exist, or lacks the begin and end markers of "
-            f"the results table for --nodes {options.nodes}. See docs/reference/performance.md for an example",
+            f"the results table for --nodes {options.nodes}. It must contain these lines:",
+            *(marker for table in sorted(tables) for marker in report.get_markers(options.nodes, table)),
+            sep="\n",
             file=sys.stderr,
         )
         return 2
@@ -128,7 +130,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--output",
         type=Path,
-        help="write the results table between the markers in this Markdown file, such as docs/reference/performance.md",
+        help="write the results table between the markers in this Markdown file",
     )
     parser.add_argument(
         "--nodes",

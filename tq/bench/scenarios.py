@@ -49,7 +49,7 @@ ONE_NODE_ONLY = ("apply", "features", "flood")
 ON_REQUEST_ONLY = ("capacity", "limits", "tenants")
 """Long scenarios, which run only if they are named."""
 SEPARATE_TABLES = ("features", "steady", *ON_REQUEST_ONLY)
-"""Scenarios that have their own table in docs/reference/performance.md."""
+"""Scenarios for which ``--output`` writes a separate table."""
 NO_CERTIFICATES = "requires certificates: run `pip install cryptography`"
 APP_TASKS = "tq.bench.app_tasks"
 STEADY_RETENTION = steady_state.Retention(finished_keep_tasks=100_000, tombstone_keep_ms=3_000)

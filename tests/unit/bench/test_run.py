@@ -127,6 +127,13 @@ def test_failed_process_is_reported_with_its_log(capsys: pytest.CaptureFixture[s
     assert "its last words" in capsys.readouterr().err
 
 
+def test_error_lists_the_markers_that_a_page_needs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    page = tmp_path / "results.md"
+    assert run.main(["--output", str(page), "F"]) == 2
+    page.write_text(capsys.readouterr().err, "utf-8")
+    assert run.main(["--output", str(page), "F"]) == 0
+
+
 def test_performance_page_has_the_markers() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "reference" / "performance.md"
     assert all(report.has_markers(page, scenario=own) for own in ("", "features", "steady"))
