@@ -41,6 +41,7 @@ class DjangoApp(App):
         super().__init__()
         self.alias = alias
         self.is_configured = False
+        self.has_backend = False  # Whether the current settings have created a `TqBackend`, perhaps inside another one.
         self._queues: set[str] = set()
         self._options: Mapping[str, Any] = {}
 
@@ -61,7 +62,7 @@ class DjangoApp(App):
 
     def _connect(self) -> Client:
         # Settings that select another backend, as for tests, must not reach whichever broker happens to be running.
-        if self.alias in framework.task_backends.settings and not _is_tq_backend(self.alias):
+        if not self.has_backend:
             raise ConfigError(
                 f"cannot reach a broker, because TASKS[{self.alias!r}] is not a tq backend. In a test, use "
                 '`with tq.testing.inline(app):`. Otherwise, set its BACKEND to "tq.contrib.django.TqBackend".'
@@ -182,7 +183,8 @@ def get_app(alias: str) -> DjangoApp:
 def load_app(alias: str) -> DjangoApp:
     """Return the app of a backend with the current settings, even if those select another kind of backend."""
     app, backend = get_app(alias), framework.task_backends[alias]  # Creating a tq backend configures its app.
-    if not _is_tq_backend(alias):
+    app.has_backend |= getattr(backend, "app", None) is app  # Django may not have replaced the backend yet.
+    if not app.has_backend:
         app.close()
         if not app.is_configured:
             options = framework.task_backends.settings[alias].get("OPTIONS", {})
@@ -190,13 +192,10 @@ def load_app(alias: str) -> DjangoApp:
     return app
 
 
-def _is_tq_backend(alias: str) -> bool:
-    return isinstance(getattr(framework.task_backends[alias], "app", None), DjangoApp)
-
-
 def _follow_settings(setting: str, **_: Any) -> None:
     if setting == "TASKS":
         for alias in _APPS.keys() & framework.task_backends.settings.keys():
+            _APPS[alias].has_backend = False
             with suppress(ImproperlyConfigured):  # Django raises it again when the backend is used.
                 load_app(alias)
 

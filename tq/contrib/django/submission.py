@@ -24,9 +24,10 @@ from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
-from tq.errors import TqError
+from tq.errors import InvalidRequest, TqError
 from tq.verdicts import Stopped
 from tq.worker.context import Context
+from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.middleware import is_suspended
 
 log: Final = logging.getLogger("tq.contrib.django")
@@ -48,9 +49,8 @@ class Submission:
         self._parent: Context | None = None
         if spec.id is not None:
             self.id = to_text(to_bytes("id", spec.id))
-        elif context is not None and step_log is not None and step_log.is_durable:
-            self._parent = context
-            self.id = _derive_id(context, TaskCall(task.definition, args, kwargs), spec.payload)
+        elif context is not None and (id := _derive_id(context, TaskCall(task.definition, args, kwargs), spec.payload)):
+            self._parent, self.id = context, id
         else:
             self.id = str(uuid.UUID(int=0)) if self._is_dry_run else task.app.client.new_ids(1)[0]
         self._spec = attrs.evolve(spec, id=self.id)
@@ -77,8 +77,8 @@ class Submission:
             raise submitted.error
         if self._is_replay and submitted.outcome == "created" and current_outbox() is None:
             log.warning(
-                "tq: a replay has created task %s with the ID %s. If the call's arguments have changed since the first "
-                "run, this task is a duplicate. Make such a call inside a step.",
+                "tq: a replay has created task %s with the ID %s. If the call's arguments or its preceding step have "
+                "changed, this task is a duplicate. Make such a call inside a step.",
                 self._spec.type,
                 self.id,
             )
@@ -90,13 +90,21 @@ def report_unsubmitted(type: str, id: str, error: TqError) -> None:
     log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
 
 
-def _derive_id(parent: Context, call: TaskCall, payload: bytes) -> str:
-    """Return an ID that is the same in every replay of ``parent``."""
-    step_log, fingerprinter = parent.ensure_step_log(), Fingerprinter()
+def _derive_id(parent: Context, call: TaskCall, payload: bytes) -> str | None:
+    """Return an ID that is the same in every replay of the durable task ``parent``, or None if there is no such ID."""
+    step_log, fingerprinter = parent.step_log, Fingerprinter()
+    if step_log is None or not step_log.is_durable:
+        return None
     if is_suspended(parent) or (step_log.sequencer.is_verifying_code and step_log.sequencer.is_stopped):
         raise Stopped  # The caller is a `finally` block, which runs again when the function really ends.
     fingerprinter.add_call(call, payload)
-    key = b"enqueue\0" + history_keys(step_log, fingerprinter.finish(submit_key)).key
+    try:
+        call_key = history_keys(step_log, fingerprinter.finish(submit_key)).key
+    except InvalidRequest as error:
+        log.warning("tq: each replay will submit task %s again: %s", call.definition.name, error)
+        return None
+    # Code may skip a call that it has already made. Counting per preceding step keeps a later call from taking its ID.
+    key = b"enqueue\0" + call_key + PREVIOUS_STEP_KEY.get()
     unique = digest(parent.id_seed, key, step_log.count_call(key, None).to_bytes(4))
     # The parent's timestamp keeps the two together in listings. Only version 7 would claim it as the enqueue time.
     return str(uuid.UUID(bytes=parent.id_bytes[:6] + unique[6:16], version=4))

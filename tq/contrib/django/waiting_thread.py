@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from concurrent.futures import Executor
+from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final
 
@@ -41,6 +43,11 @@ def _get_thread(executor: Any) -> threading.Thread | None:
 
 
 def _probe() -> bool:
+    # Under gevent, the probe's thread is a greenlet that shares the caller's loop, so it cannot start another one.
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        return hasattr(AsyncToSync, "executors")
+
     async def look() -> tuple[Any, threading.Thread | None]:
         return _get_executor(), _get_thread(_get_executor())
 

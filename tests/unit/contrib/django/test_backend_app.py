@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import json
+import os
+import pickle
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -110,6 +114,45 @@ def test_replays_repeat_no_submission_even_after_its_retention(broker: MemoryBro
     assert Counter(calls) == {"first": 4, 1: 2, "last": 2, "async": 1}
 
 
+@app.durable_task
+def nag() -> None:
+    for wait in (lambda: sleep(DAY), lambda: sleep(DAY), ship.options(delay=DAY).submit(1).result, lambda: sleep(DAY)):
+        if not current().is_rerun:
+            remind.enqueue("guarded")
+        remind.enqueue("plain")
+        wait()
+
+
+def test_call_that_a_replay_skips_does_not_suppress_a_later_one(broker: MemoryBroker) -> None:
+    nag.submit()
+    broker.advance(5 * DAY)
+    assert Counter(calls) == {"guarded": 4, "plain": 4, 1: 1}
+
+
+class SaltedPickle:
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        return "application/x-salted", os.urandom(8) + pickle.dumps(value)
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        return pickle.loads(data[8:])
+
+
+def test_call_that_a_replay_cannot_recognize_is_submitted() -> None:
+    own = App()
+
+    @own.task(codec=SaltedPickle())
+    def store(record: Any) -> None:
+        calls.append(record.order)
+
+    @own.durable_task
+    def archive() -> None:
+        on_commit(store).submit(SimpleNamespace(order=7))
+
+    with inline(own):
+        archive.submit().result()
+    assert calls == [7]
+
+
 def test_changed_call_is_not_submitted_by_a_dry_run_and_is_reported_by_a_replay(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -185,7 +228,9 @@ def test_worker_warns_about_declarations_without_effect(
 
 
 def with_tenant(function: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(function)(lambda *args: function("acme", *args))
+    wrapper: Any = functools.wraps(function)(lambda *args: function("acme", *args))
+    wrapper.__signature__ = inspect.signature(function)  # The proxies of `wrapt` also report the inner signature.
+    return wrapper
 
 
 @task()
@@ -337,6 +382,32 @@ def test_changed_asgiref_cannot_bypass_a_transaction(broker: MemoryBroker, monke
             async_to_sync(ship.asubmit)(1)
         ship.submit(2).result()
     assert calls == [2]
+
+
+UNDER_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import asyncio
+from tq.contrib.django.waiting_thread import find_waiting_thread
+async def view():
+    print(find_waiting_thread(is_coroutine=True))
+asyncio.run(view())
+"""
+
+
+def test_gevent_is_not_mistaken_for_a_changed_asgiref() -> None:
+    assert subprocess.check_output([sys.executable, "-c", UNDER_GEVENT], text=True) == "None\n"
+
+
+class Delegating:
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        self.enqueue = TqBackend(alias, params).enqueue
+
+
+def test_backend_that_delegates_to_tq_tries_to_reach_its_broker() -> None:
+    backend = {"BACKEND": f"{__name__}.Delegating", "OPTIONS": {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01}}
+    with override_settings(TASKS={"default": backend}), pytest.raises(BrokerUnavailable):
+        remind.enqueue(1)
 
 
 # ---- Users' tests ------------------------------------------------------------------------------------
