@@ -120,7 +120,19 @@ def _task_scope(ctx: Context) -> Iterator[None]:
             scope.set_tag(f"task_{name}", value)
         scope.set_context("task", {**tags, "max_attempts": ctx.max_attempts, "crashes": ctx.crashes})
         scope.add_event_processor(_strip_tq_variables)
+        scope.add_event_processor(lambda event, _hint: _restore_transaction_name(event, ctx.type))
         yield
+
+
+def _restore_transaction_name(event: Any, task_type: str) -> Any:
+    """Name an event after its task if Sentry named it after a database query. Keep a name that the task chose.
+
+    In version 3 of the SDK, a query outside any span replaces the transaction name, even if tracing is off.
+    """
+    breadcrumbs = event.get("breadcrumbs", {}).get("values", ())
+    if any(each.get("category") == "query" and each.get("message") == event.get("transaction") for each in breadcrumbs):
+        event.update(transaction=task_type, transaction_info={"source": "task"})
+    return event
 
 
 def _capture(error: BaseException) -> None:

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 import sentry_sdk
+import sqlalchemy
 import trio
+from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
 from sentry_sdk.transport import Transport
 
 from tq import limits, sleep
@@ -274,3 +276,23 @@ def test_an_event_belongs_to_the_trace_of_its_submitter(init: Init) -> None:
     traces = [event["contexts"]["trace"]["trace_id"] for event in events]
     assert traces[0] == sentry_sdk.get_traceparent().split("-")[0]
     assert len(set(traces)) == 3
+
+
+@pytest.mark.parametrize("own_name", [None, "checkout"])
+def test_a_database_query_does_not_rename_the_event(init: Init, own_name: str | None) -> None:
+    events = init(integrations=[SqlalchemyIntegration()])
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def fail() -> None:
+        with sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool).connect() as connection:
+            connection.exec_driver_sql("SELECT 1")
+        if own_name:
+            sentry_sdk.get_current_scope().set_transaction_name(own_name)
+        raise ValueError
+
+    with memory_broker() as broker:
+        broker.run(app)
+        fail.submit()
+        broker.run_until_done()
+    assert [event["transaction"] for event in events] == [own_name or fail.name]
