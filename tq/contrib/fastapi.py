@@ -15,8 +15,9 @@ Requires FastAPI or Starlette: ``pip install fastapi``.
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
@@ -35,8 +36,13 @@ STATUS: Final = {
 """The HTTP status for each error code. Any other code gives 500."""
 RETRY_AFTER_S: Final = 1
 """The ``Retry-After`` value for errors that specify no delay."""
+_LOG_LEVELS: Final = {
+    404: logging.DEBUG, 504: logging.DEBUG,
+    409: logging.WARNING, 413: logging.WARNING, 422: logging.WARNING, 429: logging.WARNING,
+}  # fmt: skip
+"""The log level for each status that a site's visitors can cause. Any other status is logged as an error."""
 
-Lifespan = Callable[[Any], AbstractAsyncContextManager[None]]
+Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 
 
 def lifespan(app: App, inner: Lifespan | None = None) -> Lifespan:
@@ -44,7 +50,8 @@ def lifespan(app: App, inner: Lifespan | None = None) -> Lifespan:
 
     Args:
         app: The tq app whose tasks your routes submit.
-        inner: Your own lifespan, if you have one. It runs while the client is open.
+        inner: Your own lifespan, if you have one. It runs while the client is open. If it yields a mapping, your
+            routes can read the items from ``request.state``.
 
     Example:
         ```python
@@ -53,13 +60,14 @@ def lifespan(app: App, inner: Lifespan | None = None) -> Lifespan:
     """
 
     @asynccontextmanager
-    async def run(api: Any) -> AsyncIterator[None]:
+    async def run(api: Any) -> AsyncIterator[Mapping[str, Any] | None]:
         async with app:
             if inner is None:
-                yield
+                yield None
             else:
-                async with inner(api):
-                    yield
+                async with inner(api) as state:
+                    # `inner` can return any context manager, such as a pool, but Starlette accepts only a mapping.
+                    yield state if isinstance(state, Mapping) else None
 
     return run
 
@@ -69,7 +77,8 @@ def add_error_handlers(api: Starlette) -> None:
 
     The response has a matching status, such as 404 for ``NotFound``, 429 for ``QueueFull`` or 503 for
     ``BrokerUnavailable``, and 500 for errors without a match. The body is an RFC 9457 problem document with the error's
-    ``code`` and ``retryable`` flag. Responses with status 429 or 503 include a ``Retry-After`` header.
+    ``code`` and ``retryable`` flag. Responses with status 429 or 503 include a ``Retry-After`` header. The
+    error is logged on ``tq.fastapi``.
 
     Args:
         api: The FastAPI or Starlette application.
@@ -81,6 +90,10 @@ async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
     """Convert a ``TqError`` to an RFC 9457 problem response, with ``Retry-After`` if the caller should wait."""
     assert isinstance(error, TqError)
     status = STATUS.get(error.code, 500)
+    # Starlette does not log an exception that has a handler.
+    logging.getLogger("tq.fastapi").log(
+        _LOG_LEVELS.get(status, logging.ERROR), "tq: a request failed with %s: %s", type(error).__name__, error.message
+    )
     retry_after_s = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after
     headers = {} if retry_after_s is None else {"Retry-After": str(max(1, math.ceil(retry_after_s)))}
     problem = {

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from fastapi.testclient import TestClient
 
 from tq import errors
@@ -75,3 +75,25 @@ def test_the_client_lives_as_long_as_the_server() -> None:
     assert order == ["began", "ended"]
     with TestClient(FastAPI(lifespan=lifespan(app))):
         pass
+
+
+@pytest.mark.parametrize(("yielded", "expected"), [({"pool": 7}, 7), (object(), None)])
+def test_routes_receive_the_state_of_the_inner_lifespan(yielded: object, expected: int | None) -> None:
+    api = FastAPI(lifespan=lifespan(App("127.0.0.1:1"), lambda _api: nullcontext(yielded)))
+
+    @api.get("/")
+    async def route(request: Request) -> int | None:
+        return getattr(request.state, "pool", None)
+
+    with TestClient(api) as client:
+        assert client.get("/").json() == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "level"),
+    [(errors.Unauthenticated, "ERROR"), (BrokerUnavailable, "ERROR"), (InvalidRequest, "WARNING"), (NotFound, "DEBUG")],
+)
+def test_a_handled_error_is_logged(kind: type[TqError], level: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("DEBUG", "tq.fastapi"):
+        raising(kind("the cause")).get("/")
+    assert [record.levelname for record in caplog.records if "the cause" in record.getMessage()] == [level]
