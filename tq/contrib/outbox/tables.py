@@ -65,6 +65,8 @@ def open_database(url: str) -> Database:
     match = re.fullmatch(r"(\w+)(?:\+\w+)?://([^\0]*)", url.lstrip()) if isinstance(url, str) else None
     kind, rest = (match[1].lower(), match[2]) if match else ("", "")
     if kind in ("postgresql", "postgres"):
+        # SQLAlchemy's URLs for asyncpg use `ssl` for libpq's `sslmode`. libpq itself accepts only `ssl=true`.
+        rest = re.sub(r"(?<=[?&])ssl=(?=disable|allow|prefer|require|verify-)", "sslmode=", rest)
         return Postgresql(f"postgresql://{rest}")
     if kind == "sqlite" and rest.startswith("/") and rest not in ("/", "/:memory:"):
         return Sqlite(rest[1:])
