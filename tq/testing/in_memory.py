@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
@@ -102,6 +103,12 @@ class Inline(Simulation):
         # Tasks that handlers submitted may have failed meanwhile. Wait for their retries too.
         failed: list[bytes] = []
         drive(lambda: self._add_newly_failed(failed), RETRY_TIMEOUT_S)
+        if self._worker.stats["claimed"] > runs_max:
+            logging.getLogger("tq.testing").warning(
+                "`inline` stopped after %d task runs, so tasks may be unfinished. Scheduled runs count too. Pause "
+                "frequent schedules with `app.client.pause_cron(NAME)`, or call `handle.result()` to keep waiting.",
+                INLINE_RUNS_MAX,
+            )
 
     def _receivers(self, message: m.Signal) -> list[bytes]:
         """Return a list with the ID of the task that receives this signal, or an empty list if no task receives it."""
@@ -230,7 +237,8 @@ def inline(
     runs only when the test calls ``advance`` or waits for that child.
 
     ``submit`` returns early, with work remaining, after 1,000 task runs or 30 virtual days. It also returns when the
-    task starts waiting for a signal. Sending the signal resumes the task.
+    task starts waiting for a signal. Sending the signal resumes the task. The app's schedules run while virtual time
+    passes, and count toward the 1,000 runs. Exceeding that limit logs a warning.
 
     Args:
         app: The ``App`` whose tasks to run.

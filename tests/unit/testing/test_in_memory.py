@@ -381,6 +381,27 @@ def test_inline_stops_after_the_run_limit(monkeypatch: pytest.MonkeyPatch) -> No
         assert RAN.count("resubmits") == runs, "a look brings no work"
 
 
+@pytest.mark.parametrize(("is_paused", "state", "levels"), [(False, "scheduled", ["WARNING"]), (True, "completed", [])])
+def test_inline_warns_when_a_schedule_exhausts_the_run_limit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_paused: bool, state: str, levels: list[str]
+) -> None:
+    monkeypatch.setattr(in_memory, "INLINE_RUNS_MAX", 5)
+    polling = App()
+
+    @polling.cron("* * * * *")
+    @polling.task(name="poll")
+    def poll() -> None:
+        pass
+
+    with inline(polling):
+        if is_paused:
+            polling.client.pause_cron("poll")
+        handle = poll.options(delay=600).submit()
+        assert handle.status().state == state
+        assert handle.result() is None
+    assert [record.levelname for record in caplog.records if record.name == "tq.testing"] == levels
+
+
 def test_inline_releases_a_unique_key_after_the_run() -> None:
     with inline(app):
         first = double.options(unique="p").submit(Point(1))
