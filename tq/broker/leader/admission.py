@@ -19,10 +19,13 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+import attrs
+
 from tq import limits
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.broker.leader.leadership import Leadership
+from tq.model import cbor
 from tq.protocol import messages as m
 
 # Costs are rough estimates of the leader's CPU time. The unit is the cost of one task in a large batch.
@@ -36,9 +39,22 @@ PAUSE_REQUESTS: Final = 16  # The number of waiting requests at which a connecti
 
 
 class _Request(NamedTuple):
-    message: m.Message
+    packed: m.Message | bytes
     size: int
     arrived_s: float
+
+
+def _pack(message: m.Message) -> m.Message | bytes:
+    """Return the form in which a request waits.
+
+    A decoded registration consists of many small lists. They would take several times the size that counts toward the
+    limit, and the garbage collector would traverse those of a whole fleet in one pause.
+    """
+    return cbor.dumps(attrs.astuple(message, recurse=False)) if isinstance(message, m.RegisterWorker) else message
+
+
+def _unpack(packed: m.Message | bytes) -> m.Message:
+    return m.RegisterWorker(*cbor.loads_shaped(packed)) if isinstance(packed, bytes) else packed
 
 
 class _Line:
@@ -131,7 +147,7 @@ class Admission:
             self._waiting[connection] = line, deque()
             line.connections[connection] = None
         _line, requests = self._waiting[connection]
-        requests.append(_Request(message, size, self._context.clock.monotonic_s()))
+        requests.append(_Request(_pack(message), size, self._context.clock.monotonic_s()))
         self._count += 1
         self._bytes += size
         if len(requests) >= PAUSE_REQUESTS:
@@ -140,7 +156,7 @@ class Admission:
     def _admit_next(self, connection: Connection) -> None:
         """Dispatch a connection's oldest waiting request, and move the connection to the end of its line."""
         line, requests = self._waiting[connection]
-        message, size, arrived_s = requests.popleft()
+        packed, size, arrived_s = requests.popleft()
         self._count -= 1
         self._bytes -= size
         if requests:
@@ -150,9 +166,9 @@ class Admission:
             connection.resume()
         # A client may disconnect without awaiting the response. Its other requests could start waits that nothing ends.
         # Forwarding a submission would likewise open a relayed connection that nothing closes.
-        if not connection.is_closed or (message.__class__ is m.SubmitTask and self._context.router.is_serving):
+        if not connection.is_closed or (packed.__class__ is m.SubmitTask and self._context.router.is_serving):
             self.waited_s = self._context.clock.monotonic_s() - arrived_s
-            self._admit(line, connection, message, size)
+            self._admit(line, connection, _unpack(packed), size)
             self.waited_s = 0.0
 
     def _admit(self, line: _Line, connection: Connection, message: m.Message, size: int) -> None:

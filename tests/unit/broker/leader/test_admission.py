@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tracemalloc
 
 import attrs
 import pytest
@@ -15,7 +16,9 @@ from tq.broker.core import framing
 from tq.broker.core.routing import LeaderState, Router
 from tq.broker.leader.admission import PAUSE_REQUESTS
 from tq.errors import Backpressure
+from tq.model.manifest import TaskDeclaration
 from tq.protocol import messages as m
+from tq.protocol.codec import encode
 
 
 @pytest.fixture
@@ -91,6 +94,32 @@ def test_starting_fleet_delays_neither_submitters_nor_reconnecting_workers(rig):
     again = worker.ask(m.RegisterWorker, SESSION, "old", types, ["default"])
     last = max(submitter.submit(task(1)).index, worker.reply(again).index)
     assert sum(peer.reply(rid).index <= last for peer, rid in zip(fleet, rids, strict=True)) < 20
+
+
+def test_waiting_registrations_take_about_as_much_memory_as_their_frames(rig):
+    types = [f"shop.tasks.job{number}" for number in range(300)]
+    manifest = [[TaskDeclaration(type_, "default").to_wire() for type_ in types], [], True]
+    fields = "new", types, ["default"], {}, None, None, None, manifest
+    fleet = [rig.connect() for _ in range(30)]
+
+    def register(number: int) -> int:
+        rid = fleet[number].ask(m.RegisterWorker, b"%016d" % number, *fields)
+        fleet[number].serve()
+        return rid
+
+    rids = [register(number) for number in range(10)]
+    assert rig.broker.dispatcher.admission
+    tracemalloc.start()
+    try:
+        rids += [register(number) for number in range(10, 30)]
+        bytes_each = tracemalloc.get_traced_memory()[0] / 20
+    finally:
+        tracemalloc.stop()
+    assert bytes_each < 3 * len(encode(m.RegisterWorker(1, SESSION, *fields)))
+    for peer, rid in zip(fleet, rids, strict=True):
+        peer.reply(rid)
+    (version,) = rig.broker.replica.machine.manifests.versions.values()
+    assert (list(version.tasks), version.queues) == (types, {"default": 30})
 
 
 def test_flooding_connection_is_not_read_until_its_requests_are_admitted(rig):
