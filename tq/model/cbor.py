@@ -30,11 +30,14 @@ import io
 import math
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from hashlib import sha256
+from typing import Any, NoReturn, TypeVar
 
 import cbor2
 
 from tq.limits import CBOR_DEPTH_MAX, ENTRY_DEPTH_MAX
+
+T = TypeVar("T")
 
 dumps = cbor2.dumps
 
@@ -227,6 +230,20 @@ def require_plain(value: object) -> None:
                 raise ValueError("a float is not finite")
         else:
             raise ValueError(f"unsupported CBOR value {item!r}")
+
+
+def cache_latest(check: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache the latest result of a pure check of decoded values, for a large value that a whole fleet sends."""
+    latest: tuple[bytes, T] | None = None
+
+    def cached_check(value: Any) -> T:
+        nonlocal latest
+        digest = sha256(ascii(value).encode()).digest()  # Equality would not distinguish True from 1.
+        if (entry := latest) is None or entry[0] != digest:
+            entry = latest = digest, check(value)
+        return entry[1]
+
+    return cached_check
 
 
 INT_MIN = -(1 << 63)

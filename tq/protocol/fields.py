@@ -13,13 +13,12 @@ value of the right type that is out of range raises InvalidRequest, which fails 
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Any, NoReturn
 
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.limits import AWAITED_MAX, BATCH_TASKS_MAX, CLAIM_TASKS_MAX, SESSION_TASKS_MAX, STEP_LOG_ROWS_MAX
-from tq.model.cbor import require_plain
+from tq.model.cbor import cache_latest, require_plain
 from tq.model.divergence import is_divergence
 from tq.model.enums import (
     CANCELLED,
@@ -191,20 +190,7 @@ def nullable(inner: FieldType) -> FieldType:
 
 def cached(inner: FieldType) -> FieldType:
     """Return a field type that does not check its latest valid value again, because a whole fleet sends that value."""
-
-    def make_check(field: str) -> Check:
-        check_inner, valid_digest = inner(field), b""
-
-        def check(value: Any) -> None:
-            nonlocal valid_digest
-            digest = sha256(ascii(value).encode()).digest()  # Equality would not distinguish True from 1.
-            if digest != valid_digest:
-                check_inner(value)
-                valid_digest = digest
-
-        return check
-
-    return make_check
+    return lambda field: cache_latest(inner(field))
 
 
 def array(inner: FieldType, maximum: int) -> FieldType:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 from tq import limits
+from tq.model.cbor import cache_latest
 from tq.model.divergence import ACTIONS
 from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
 from tq.model.hooks import HOOK_STATES
@@ -391,7 +392,7 @@ _is_task_declaration: Final = row_of(
 )  # fmt: skip
 TaskDeclarations = Annotated[
     list[list[Any]],
-    list_of(_is_task_declaration, limits.SESSION_TYPES_MAX),
+    cache_latest(list_of(_is_task_declaration, limits.SESSION_TYPES_MAX)),
     f"must be a list of at most {limits.SESSION_TYPES_MAX} task declarations",
 ]
 ManifestLimits = Annotated[

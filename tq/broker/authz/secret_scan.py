@@ -38,6 +38,7 @@ EXEMPT_MESSAGES: Final = frozenset(
 WORKER_INFO_FIELD: Final = "info"
 """The field in which a worker describes itself. It is masked instead of checked."""
 NON_TEXT_TYPES: Final = frozenset({int, bool, bytes, type(None)})
+_COLLECTIONS: Final = (list, tuple, dict)
 _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 
@@ -62,15 +63,12 @@ def mask_values(info: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_text(value: Any) -> None:
     """Raise InvalidRequest if a string, or any string nested in a collection, contains a secret."""
-    if isinstance(value, str):
-        check_leak(value)
-    elif isinstance(value, dict):
-        for name, item in value.items():
-            check_text(name)
-            check_text(item)
-    elif isinstance(value, list | tuple):
-        for item in value:
-            check_text(item)
+    pending = [value]
+    for item in pending:  # The list grows during the loop, which is faster than recursion for a large manifest.
+        if isinstance(item, str):
+            check_leak(item)
+        elif isinstance(item, _COLLECTIONS):
+            pending += item.items() if isinstance(item, dict) else filter(None, item)
 
 
 def _scan_spec(raw: bytes) -> TqError | None:

@@ -107,8 +107,10 @@ def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
     positions = []
     for queue in queues:
         versions = routes[queue] = [version for version in routes.get(queue, ()) if version.sessions]
-        version = next((item for item in versions if (item.states, item.template) == (states, template)), None)
-        if version is None:
+        for version in versions:
+            if version.template == template and version.states == states:
+                break
+        else:
             version = Version(states, template, position)
             versions.append(version)
         version.sessions += 1

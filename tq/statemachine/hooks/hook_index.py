@@ -104,6 +104,8 @@ class HookIndex:
 
     def check_visible(self, hooks: Iterable[HookDeclaration], scope: QueueScope) -> None:
         """Raise ``PermissionDenied`` if these declarations would replace a hidden hook."""
+        if scope.is_unrestricted:
+            return
         for hook in hooks:
             for queue in hook.queues:
                 if self.is_hidden(hook.type, queue, scope):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from hashlib import blake2b
 from itertools import product
-from typing import Final
+from typing import Any, Final
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
@@ -35,15 +35,15 @@ def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
     index, session = ctx.manifests, ctx.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot declare the manifest: the worker session has ended. Open a new session")
-    content = cbor.dumps([list(ctx.scope_of(session).patterns), command.declarations, command.limits])
-    digest = blake2b(content, digest_size=limits.ID_BYTES).digest()
+    content = [list(ctx.scope_of(session).patterns), command.declarations, command.limits]
+    digest = _find_digest(ctx, content)
     if session.id in index.by_session:
         is_repeat = index.by_session[session.id].digest == digest
         return None if is_repeat else Conflict("the worker session already has another manifest. Open a new session")
     version = index.versions.get(digest)
     if version is None or not version.is_connected:
         try:
-            version = _introduce(ctx, digest, content, is_late=command.is_late)
+            version = _introduce(ctx, digest, cbor.dumps(content), is_late=command.is_late)
         except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
             return error
     has_new_queue = any(queue not in version.queues for queue in session.queues)
@@ -70,6 +70,17 @@ def on_session_end(ctx: ApplyContext, session: Session) -> None:
         version.position = keys.POSITION.pack(*ctx.next_position())
         version.save_state(ctx.txn)
         _supersede(ctx)
+
+
+def _find_digest(ctx: ApplyContext, content: list[Any]) -> bytes:
+    """Return a manifest's digest, without encoding the manifest if another worker has already declared it.
+
+    Equal manifests have the same encoding, because the exact type of every field has been validated.
+    """
+    for version in ctx.manifests.versions.values():
+        if version.is_connected and version.content == content:
+            return version.digest
+    return blake2b(cbor.dumps(content), digest_size=limits.ID_BYTES).digest()
 
 
 def _introduce(ctx: ApplyContext, digest: bytes, content: bytes, *, is_late: bool) -> Version:

@@ -20,6 +20,7 @@ class Version:
     ``content`` is the CBOR array ``[queue patterns, tasks, limits]``. Invalid options in it raise a ``TqError``.
 
     Attributes:
+        content: The decoded array.
         scope: The queues that its workers' API keys allow. The version has no effect on others.
         declared: All of its task types.
         home: The queues that it declares and that its ended sessions have served. It is empty before log format 8.
@@ -31,7 +32,7 @@ class Version:
     """
 
     def __init__(self, digest: bytes, content: bytes) -> None:
-        patterns, rows, limits = cbor.loads(content)
+        self.content = patterns, rows, limits = cbor.loads(content)
         self.digest = digest
         self.size = len(content)
         self.scope = QueueScope(tuple(patterns))

@@ -146,7 +146,8 @@ def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) 
     name, fields, _position, by, _sessions = max(rows, key=itemgetter(2))  # By position of first declaration.
     existing = crons.find_by_id(ctx.txn, id)
     may_change = may_create if existing is None else not existing.is_manual
-    if not may_change:
+    plan = ScheduleSpec(**fields)
+    if not may_change or (existing is not None and existing.plan == plan):
         return None
-    result = crons.upsert(ctx, name, ScheduleSpec(**fields), by, is_manual=False)
+    result = crons.upsert(ctx, name, plan, by, is_manual=False)
     return result if isinstance(result, TqError) else None
