@@ -1,18 +1,22 @@
 """Starts a fleet of stand-in workers of a large application, and measures how long other submissions wait meanwhile.
 
 Each stand-in replays a real worker's registration, schedules and first claim under its own session ID, and then pings
-once a second. It uses plain text, runs no tasks and never reconnects. All processes share this machine.
+once a second. It uses plain text, runs no tasks and never reconnects after HELLO. All processes share this machine.
+
+The fleet has its own process, so that it cannot block the submitter. The report includes how late the submitter woke
+from its pauses. If that is a large part of the longest delay, the machine was too busy for a valid measurement.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import multiprocessing
 import os
 import resource
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -28,6 +32,8 @@ from tq.protocol.frames import HEADER_BYTES
 LENGTH_BYTES = HEADER_BYTES - 1
 SECONDS_MAX = 90
 DELAY_TARGET_MS = 1_000
+PAUSE_S = 0.02
+RETRY_S = 0.5
 PING = encode(m.Ping(1_000))
 SETTINGS = {"leases": {"session_ms": 600_000}}  # The stand-ins send no heartbeats.
 
@@ -40,9 +46,21 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
     return length + await reader.readexactly(int.from_bytes(length))
 
 
-async def connect(cluster: BenchCluster) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, port = cluster.broker.address.split(":")
+async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    host, port = address.split(":")
     return await asyncio.open_connection(host, port)
+
+
+async def greet(address: str, hello: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect and complete HELLO. Retry as a worker does, because the broker limits the rate of new connections."""
+    while True:
+        reader, writer = await connect(address)
+        writer.write(hello)
+        with suppress(EOFError, ConnectionError):
+            if (await read_frame(reader))[LENGTH_BYTES] == m.HelloReply.TYPE:
+                return reader, writer
+        writer.close()
+        await asyncio.sleep(RETRY_S)
 
 
 async def record_worker(cluster: BenchCluster) -> Frames:
@@ -56,7 +74,7 @@ async def record_worker(cluster: BenchCluster) -> Frames:
                 writer.write(frame)
 
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        replies, requests = await connect(cluster)
+        replies, requests = await connect(cluster.broker.address)
         await asyncio.gather(forward(reader, requests), forward(replies, writer))
 
     async with await asyncio.start_server(proxy, "127.0.0.1", 0) as server:
@@ -70,7 +88,7 @@ async def record_worker(cluster: BenchCluster) -> Frames:
     return frames
 
 
-async def run_fleet(cluster: BenchCluster, frames: Frames, size: int, within_s: float) -> None:
+async def run_workers(address: str, frames: Frames, size: int, within_s: float) -> None:
     """Start the stand-ins at regular intervals, and return when all of them have sent a claim."""
     registration = decode(m.RegisterWorker.TYPE, frames[m.RegisterWorker.TYPE][HEADER_BYTES:])
     assert isinstance(registration, m.RegisterWorker)
@@ -79,7 +97,7 @@ async def run_fleet(cluster: BenchCluster, frames: Frames, size: int, within_s: 
     async def run_worker(delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         session = os.urandom(len(registration.session))
-        reader, writer = await connect(cluster)
+        reader, writer = await greet(address, frames[m.Hello.TYPE])
 
         async def request(frame: bytes) -> None:
             writer.write(frame.replace(registration.session, session))
@@ -88,7 +106,7 @@ async def run_fleet(cluster: BenchCluster, frames: Frames, size: int, within_s: 
                     raise from_wire(message.error)  # An election ends the run in this way.
 
         with closing(writer):
-            for kind in (m.Hello, m.RegisterWorker, m.DeclareCrons):
+            for kind in (m.RegisterWorker, m.DeclareCrons):
                 await request(frames[kind.TYPE])
             writer.write(frames[m.ClaimTask.TYPE].replace(registration.session, session))
             await request(PING)
@@ -100,6 +118,10 @@ async def run_fleet(cluster: BenchCluster, frames: Frames, size: int, within_s: 
     await asyncio.gather(*[run_worker(within_s * number / size) for number in range(size)])
 
 
+def run_fleet(address: str, frames: Frames, size: int, within_s: float) -> None:
+    asyncio.run(asyncio.wait_for(run_workers(address, frames, size, within_s), SECONDS_MAX))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.storm.fleet_start", description=__doc__)
     parser.add_argument("--workers", type=int, default=1_000)
@@ -109,18 +131,24 @@ def main() -> int:
     interrupt_on_sigterm()
     _soft, descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
-    with ThreadPoolExecutor(1) as thread, BenchCluster(options.nodes, settings=SETTINGS) as cluster:
+    with (
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process,
+        BenchCluster(options.nodes, settings=SETTINGS) as cluster,
+    ):
+        process.submit(os.getpid).result()  # The process starts before the measurement does.
         frames = asyncio.run(asyncio.wait_for(record_worker(cluster), SECONDS_MAX))
         leader, term = cluster.broker.pid, cluster.client.stats()["raft"]["term"]
         started_s, cpu_s, durations, memory_mb = time.monotonic(), read_cpu_seconds(leader), [], 0.0
-        starting = asyncio.wait_for(run_fleet(cluster, frames, options.workers, options.within), SECONDS_MAX)
-        fleet = thread.submit(asyncio.run, starting)
+        late_s = 0.0
+        fleet = process.submit(run_fleet, cluster.broker.address, frames, options.workers, options.within)
         while not fleet.done():
             sent_s = time.monotonic()
             cluster.client.submit("unrelated", request_timeout=SECONDS_MAX)
             durations.append(time.monotonic() - sent_s)
             memory_mb = max(memory_mb, read_memory_mb(leader)[0])
-            time.sleep(0.02)
+            wake_s = time.monotonic() + PAUSE_S
+            time.sleep(PAUSE_S)
+            late_s = max(late_s, time.monotonic() - wake_s)
         fleet.result()
         seconds, cpu_s = time.monotonic() - started_s, read_cpu_seconds(leader) - cpu_s
         elections = cluster.client.stats()["raft"]["term"] - term
@@ -128,6 +156,7 @@ def main() -> int:
     print(f"{options.workers:,} workers started in {seconds:.0f} s, with {elections} elections")
     print(f"leader: {1000 * cpu_s / options.workers:.1f} ms of CPU time per worker, at most {memory_mb:.0f} MB")
     print(f"other submissions: p50 {latency.p50_ms:.0f} ms, longest {latency.max_ms:.0f} ms")
+    print(f"machine: the submitter woke at most {1000 * late_s:.0f} ms late")
     return 1 if elections or latency.max_ms >= DELAY_TARGET_MS else 0
 
 
