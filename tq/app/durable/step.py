@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context as Variables
@@ -15,6 +14,7 @@ from contextvars import copy_context
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from tq.app.call_limits import CallLimits
+from tq.app.durable.django_connections import find_django_connections
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
@@ -438,11 +438,7 @@ def standalone_context(name: str) -> Iterator[None]:
 
 def _check_transaction(name: str) -> None:
     """Raise ``InvalidState`` inside a Django transaction, except one that Django's ``TestCase`` opened."""
-    django: Any = sys.modules.get("django.db")
-    # A library may import Django without using it.
-    if django is None or not sys.modules["django.conf"].settings.configured:
-        return
-    for connection in django.connections.all(initialized_only=True):
+    for connection in find_django_connections():
         if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
             raise InvalidState(
                 f"cannot call step {name} inside `transaction.atomic()`: its result would stay stored even if the "

@@ -13,6 +13,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final
 
+from tq.app.durable.django_connections import find_django_connections
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
@@ -125,7 +126,12 @@ class _StepThread(threading.Thread):
             _abandoned.discard(self)
         if self._clean_up is not None:
             self._clean_up()
-        self.finished.set()
+        try:
+            # Django's connection pool never reclaims the connection of a thread that has exited.
+            for connection in find_django_connections():
+                connection.close()
+        finally:
+            self.finished.set()
 
     def abandon(self) -> bool:
         """Interrupt the function unless it has returned, and return whether it was unfinished.

@@ -12,7 +12,9 @@ from django.db import connections, transaction
 
 from tests.unit.contrib.django_site import FILES
 from tests.unit.worker.jobs import create_context
+from tq import App, Fatal, step
 from tq.contrib.django import Connections
+from tq.testing import inline
 from tq.worker.middleware import apply_middleware
 
 
@@ -102,3 +104,25 @@ def test_open_transaction_of_a_def_task_does_not_break_the_next():
     run = apply_middleware(lambda function, _ctx: function(), [Connections()], is_async=False)
     run(leave_transaction_open, create_context(1))
     assert run(query, create_context(2)) == 1
+
+
+@pytest.mark.parametrize("state", ["completed", "dead"])
+def test_step_with_a_timeout_closes_only_the_connection_of_its_thread(state):
+    app, used = App(), []
+
+    @step(name="charge", timeout=600)
+    def charge() -> None:
+        query()
+        used.append(connections["default"])
+        if state == "dead":
+            raise Fatal("declined")
+
+    @app.durable_task
+    def bill() -> None:
+        query()
+        charge()
+
+    with inline(app):
+        assert bill.submit().status().state == state
+    assert [database.connection for database in used] == [None]
+    assert connections["default"].connection is not None
