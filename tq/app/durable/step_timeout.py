@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final
@@ -129,7 +129,10 @@ class _StepThread(threading.Thread):
         try:
             # Django's connection pool never reclaims the connection of a thread that has exited.
             for connection in find_django_connections():
-                connection.close()
+                # The caller has yet to read a lazy result, which may need a cursor. A pool keeps its connections open.
+                is_lazy = isinstance(self.value, Iterable) and not isinstance(self.value, Sized)
+                if not is_lazy or getattr(connection, "pool", None) is not None:
+                    connection.close()
         finally:
             self.finished.set()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -126,3 +126,22 @@ def test_step_with_a_timeout_closes_only_the_connection_of_its_thread(state):
         assert bill.submit().status().state == state
     assert [database.connection for database in used] == [None]
     assert connections["default"].connection is not None
+
+
+def test_step_with_a_timeout_can_return_an_unread_cursor():
+    app, used = App(), []
+
+    @step(name="list_ids", timeout=600)
+    def list_ids() -> Iterable[int]:
+        cursor = connections["default"].cursor()
+        used.append(cursor.connection)
+        cursor.execute("SELECT 1 UNION SELECT 2")
+        return (row[0] for row in cursor)
+
+    @app.durable_task
+    def total() -> int:
+        return sum(list_ids())
+
+    with inline(app):
+        assert total.submit().result() == 3
+    used[0].close()
