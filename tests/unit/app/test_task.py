@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -261,5 +262,6 @@ def test_typed_arguments_and_results(app: App, worker: Worker) -> None:
         return min([*items, *([floor] if floor else [])], key=lambda item: item.price)
 
     items = [Item("a", 3), Item("b", 2)]  # type: ignore[arg-type]
+    assert cheapest.submit(items).result() == Item("b", Decimal(2))
     with pytest.raises(InvalidRequest, match=r"argument 'items'\[0\]\.price"):
-        cheapest.submit(items)
+        cheapest.submit([Item("a", 0.1)])

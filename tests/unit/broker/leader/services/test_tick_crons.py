@@ -180,7 +180,7 @@ def test_outage_is_logged_once(rig: BrokerRig) -> None:
     with structlog.testing.capture_logs() as logs:
         rig.pause_ms(HOUR_MS)
         rig.advance_ms(2_000)
-    (reported,) = [line for line in logs if line.get("name") == "nightly"]
+    (reported,) = [line for line in logs if line.get("name") == "nightly" and "missed" in line]
     assert 3_500 < reported["missed"] == shown(peer)["missed"] < 3_600
     assert shown(peer)["runs"] == ran + 1
 
