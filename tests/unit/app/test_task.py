@@ -262,6 +262,8 @@ def test_typed_arguments_and_results(app: App, worker: Worker) -> None:
         return min([*items, *([floor] if floor else [])], key=lambda item: item.price)
 
     items = [Item("a", 3), Item("b", 2)]  # type: ignore[arg-type]
-    assert cheapest.submit(items).result() == Item("b", Decimal(2))
+    handle = cheapest.submit(items)
+    worker.run()
+    assert handle.result(0) == Item("b", Decimal(2))
     with pytest.raises(InvalidRequest, match=r"argument 'items'\[0\]\.price"):
         cheapest.submit([Item("a", 0.1)])
