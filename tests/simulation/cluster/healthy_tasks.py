@@ -28,6 +28,7 @@ class Scenario:
         self.slots = self.chance.choice([2, 4, 8])
         self.workers: list = []
         self.restarts: dict = {}  # The time at which each stopped worker is replaced
+        self.draining: set = set()
         self.doomed: set = set()  # The workers that a task has just killed
         self.healthy, self.killers = self._submit_tasks()
 
@@ -84,6 +85,7 @@ class Scenario:
         worker = self.chance.choice(self.workers)
         if worker.is_up:
             worker.core.drain()
+            self.draining.add(worker)
 
     def _kill_worker(self) -> None:
         worker = self.chance.choice(self.workers)
@@ -95,6 +97,9 @@ class Scenario:
             worker.kill()
 
     def _stop_brokers(self) -> None:
+        # Exception: a worker that exits during an outage loses its results, and their attempts can time out.
+        if not self.is_crashing and any(worker.is_up for worker in self.draining):
+            return
         simulation = self.simulation
         nodes = self.chance.sample(simulation.nodes, self.chance.randint(1, len(simulation.nodes)))
         for node in nodes:
