@@ -99,10 +99,12 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
 
         def work(client: Client) -> None:
             client.set_limit("api", rate="5/s")
+            client.set_cron("blocked", "* * * * * *", "nobody.does.it")
             pending = client.submit("nobody.does.it", b"")
             client.submit("echo", b"", delay=3_600)
             client.wait(client.submit("echo", b"").id)  # A rate needs a sample from before the second task.
             query = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0 and sum(tq_worker_attempts_total) > 0"
+            query += " and count(tq_schedule_blocked_seconds) > 0"
             eventually(
                 "Prometheus sees the leader and the worker",
                 lambda: bool(prometheus.get("query", query=query).get("result")),
