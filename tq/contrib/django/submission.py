@@ -72,6 +72,8 @@ class Submission:
         (submitted,) = yield from as_parent(self._parent, client_call(self._app, Client.submit_many, [self._spec]))
         # A conflict is a repeat too, because a replay can have other headers, another start time or another nonce.
         if submitted.id == self.id and submitted.outcome in ("duplicate", "conflict"):
+            if not self._is_replay:
+                log.info("tq: an earlier run has already submitted task %s with the ID %s", self._spec.type, self.id)
             return None
         if submitted.error is not None:
             raise submitted.error
