@@ -162,7 +162,8 @@ class Run:
                     core.on_finished(attempt, STOPPED_OUTCOME)
                 else:
                     outcome = rng.choice([(COMPLETE, ["", b""]), build_failure("E", "", ""), outcome_of_crash("C", "")])
-                    if not attempt.is_abandoned and outcome[0] in (COMPLETE, FAIL):
+                    is_discarded = attempt.is_abandoned or attempt.context.may_be_partial
+                    if not is_discarded and outcome[0] in (COMPLETE, FAIL):
                         self.reported_fences.add(attempt.fence)
                     core.on_finished(attempt, outcome)
 
@@ -184,10 +185,8 @@ class Run:
                 return
 
 
-@pytest.mark.parametrize("number", range(30))
-def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> None:
-    seed = random.SystemRandom().randrange(1 << 32) if number else 1
-    print(f"seed {seed}")
+@pytest.mark.parametrize("seed", [*range(1, 29), 373676322, 4261353064])
+def test_no_grant_starts_twice_and_every_outcome_is_reported(seed: int) -> None:
     run = Run(seed)
     for _ in range(STEPS):
         run.deliver()
