@@ -11,7 +11,9 @@ NOISE = {
     "memory_mb": (3, 0.03),
     "allocations": (10_000, 0.02),
     "objects": (100, 0.1),
-    "objects collections.Counter": (400, 0.1),  # The charts collect these histograms for a whole day.
+    # The charts collect these pairs of histograms for a whole day.
+    "objects tq.broker.stats.run_times.Measurements": (200, 0.1),
+    "objects collections.Counter": (400, 0.1),
     "descriptors": (4, 0.1),
     "threads": (4, 0.1),
     "series": (20, 0.1),
