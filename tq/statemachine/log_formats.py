@@ -107,7 +107,6 @@ REDACTED_FILTERS_FORMAT: Final = 8
 """The audit log and finished bulk operations omit the text of a payload filter."""
 PURGE_MARKS_FORMAT: Final = 8
 """A task that is marked as purged gets no notice."""
-
 SUSPECTS_FORMAT: Final = 8
 """Tasks that reach ``crashes_max`` beside other tasks run again, one at a time."""
 HOME_QUEUES_FORMAT: Final = 8
