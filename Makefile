@@ -128,16 +128,19 @@ mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show whi
 	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES)
 
 ## Measure
-.PHONY: bench bench-peers
+.PHONY: bench bench-docs bench-peers
 
-bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/reference/performance.md [NODES=3]
-	$(BIN)/tq bench --nodes $(NODES) --output docs/reference/performance.md
+bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
+	$(BIN)/tq bench --nodes $(NODES)
 
-bench-peers:  ## compare tq with other systems and update docs/reference/performance.md [PART=loopback, zones, tasks, steps, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
+bench-docs: $(INSTALLED)  ## measure the capacity and the steady state, and update the performance page and the README [ROUNDS=5]
+	$(BIN)/python -m tests.tools.performance $(if $(ROUNDS),--rounds $(ROUNDS))
+
+bench-peers:  ## compare tq with other systems and update the documentation [PART=loopback, zones, tasks, steps, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
-	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --output docs/reference/performance.md
+	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --publish
 
 ## Regenerate files
 .PHONY: pages manifests constraints

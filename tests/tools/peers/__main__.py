@@ -11,10 +11,9 @@ import os
 import shutil
 import sys
 from itertools import chain
-from pathlib import Path
 
 from tests.tools.peers import calls, clusters, startup, tasks
-from tests.tools.peers.common import ROOT
+from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tq.bench import report
@@ -28,6 +27,7 @@ PARTS = {
     "calls": (calls.table, "calls", ()),
     "startup": (startup.table, "startup", ()),
 }
+INTERNAL_TABLES = ("calls", "startup")
 
 
 def main() -> int:
@@ -35,7 +35,7 @@ def main() -> int:
         prog="python -m tests.tools.peers", description=(__doc__ or "").partition("\n\n")[2]
     )
     parser.add_argument("part", nargs="?", choices=PARTS, help="comparison to run (default: all)")
-    parser.add_argument("--output", type=Path, help="write the tables between their markers in this Markdown file")
+    parser.add_argument("--publish", action="store_true", help="update the tables in the documentation")
     parser.add_argument("--only", default="", help="measure only the systems whose name contains this text")
     parser.add_argument("--rounds", type=int, default=5, help="how often to measure each system (default: 5)")
     options = parser.parse_args()
@@ -51,9 +51,10 @@ def main() -> int:
         for line in chain(table(options.only, options.rounds), slow_python()):
             print(line, flush=True)
             lines.append(line)
-        if options.output is not None:
+        if options.publish:
+            page = BENCHMARKS_PAGE if mark in INTERNAL_TABLES else PERFORMANCE_PAGE
             markers = (f"<!-- {mark}: begin (written by make bench-peers) -->", f"<!-- {mark}: end -->")
-            report.write_between(options.output, "\n".join(lines), *markers)
+            report.write_between(page, "\n".join(lines), *markers)
     return 0
 
 

@@ -10,6 +10,8 @@ from tests.tools.peers.zones import Node, Zones
 from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
+PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"
+BENCHMARKS_PAGE = ROOT / "docs" / "internals" / "benchmarks.md"
 SILENT_SECONDS_MAX = 30.0
 QUIET_SECONDS = 0.2
 

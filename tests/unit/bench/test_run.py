@@ -134,10 +134,10 @@ def test_error_lists_the_markers_that_a_page_needs(tmp_path: Path, capsys: pytes
     assert run.main(["--output", str(page), "F"]) == 0
 
 
-def test_performance_page_has_the_markers() -> None:
-    page = Path(__file__).resolve().parents[3] / "docs" / "reference" / "performance.md"
-    assert all(report.has_markers(page, scenario=own) for own in ("", "features", "steady"))
-    assert all(report.has_markers(page, 3, own) for own in ("", "steady", *run.ON_REQUEST_ONLY))
+def test_documentation_has_the_markers() -> None:
+    docs = Path(__file__).resolve().parents[3] / "docs"
+    assert report.has_markers(docs / "reference" / "performance.md", scenario="features")
+    assert all(report.has_markers(docs / "internals" / "benchmarks.md", 3, own) for own in ("limits", "tenants"))
 
 
 def test_seconds_option_sets_the_load_durations(monkeypatch: pytest.MonkeyPatch) -> None:
