@@ -97,8 +97,9 @@ class Scenario:
             worker.kill()
 
     def _stop_brokers(self) -> None:
-        # Exception: a worker that exits during an outage loses its results, and their attempts can time out.
-        if not self.is_crashing and any(worker.is_up for worker in self.draining):
+        # Exceptions: a worker that exits during an outage is lost. That can cause a timeout or a last crash.
+        held = [attempt for worker in self.draining if worker.is_up for attempt in worker.core.attempts.leased.values()]
+        if any(attempt.timeout_ms or attempt.context.crashes + 1 >= CRASHES_MAX_DEFAULT for attempt in held):
             return
         simulation = self.simulation
         nodes = self.chance.sample(simulation.nodes, self.chance.randint(1, len(simulation.nodes)))
