@@ -384,7 +384,7 @@ def _report_schedule(view: BlockedScheduleView) -> Problem:
         f"{format_rough_duration(view['age'])}"
     )
     action = "find the cause. If the run hangs, cancel it and give the task a timeout"
-    return Problem("schedule_blocked", "today", text, run, None, action, f"tq explain {run}", count=1)
+    return Problem("schedule_blocked", "today", text, run, None, action, quote_command("tq explain {}", run), count=1)
 
 
 def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:
