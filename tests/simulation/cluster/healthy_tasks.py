@@ -19,6 +19,7 @@ from tq.worker.core import WorkerState
 
 LEASE_S = 10
 SECONDS_MAX = 5_000
+TIMEOUT_MARGIN_S = 3
 
 
 class Scenario:
@@ -28,6 +29,7 @@ class Scenario:
         self.slots = self.chance.choice([2, 4, 8])
         self.workers: list = []
         self.restarts: dict = {}  # The time at which each stopped worker is replaced
+        self.outages: list = []  # The Unix times at which the cluster lost and regained its quorum
         self.draining: set = set()
         self.doomed: set = set()  # The workers that a task has just killed
         self.healthy, self.killers = self._submit_tasks()
@@ -48,7 +50,7 @@ class Scenario:
         for is_killer in chance.sample(roles, len(roles)):
             seconds = chance.uniform(0, 8 if is_killer else 20)
             # Exception: a timeout that passes before a lost worker is detected uses up an attempt.
-            timeout = None if self.is_crashing else seconds + 3
+            timeout = None if self.is_crashing else seconds + TIMEOUT_MARGIN_S
             (killers if is_killer else healthy).append(work.options(timeout=timeout).submit(seconds, is_killer))
         return healthy, killers
 
@@ -65,9 +67,15 @@ class Scenario:
                 unfinished.pop()
             if not unfinished:
                 break
-        states = [(handle.id, handle.status().state) for handle in self.healthy]
+        states = [(handle.id, handle.status().state) for handle in self.healthy if not self._was_assigned_late(handle)]
         assert [(id, state) for id, state in states if state != "completed"] == []
         assert all(handle.status().reason == "poison" for handle in self.killers)
+
+    def _was_assigned_late(self, handle) -> bool:
+        """Exception: a timeout starts when the leader proposes the assignment, even if an outage delays the commit."""
+        history = self.app.client.wait(handle.id, 0).history
+        starts = [attempt.started_at for attempt in history if attempt.outcome == "timed_out"]
+        return any(lost < start < regained for start in starts for lost, regained in self.outages)
 
     def _advance(self, seconds: int) -> None:
         for _ in range(seconds):
@@ -103,12 +111,15 @@ class Scenario:
             return
         simulation = self.simulation
         nodes = self.chance.sample(simulation.nodes, self.chance.randint(1, len(simulation.nodes)))
+        started = simulation.now
         for node in nodes:
             simulation.kill(node)
         self._advance(self.chance.choice([1, 8, 30]))
         for node in nodes:
             simulation.restart(node)
         simulation.elect()
+        if len(nodes) > len(simulation.nodes) // 2:
+            self.outages.append((started.timestamp(), simulation.now.timestamp()))
 
 
 def play(seed: int) -> Scenario:
