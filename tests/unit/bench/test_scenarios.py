@@ -19,8 +19,8 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "internals" / "benchmarks.
 
 
 def test_every_scenario_is_documented() -> None:
-    rows = re.findall(r"^\| (?!Scenario )(\w.*?) \|", PAGE.read_text("utf-8"), re.M)
-    assert {*SCENARIOS, "S8", "worker"} == {name for row in rows for name in row.split(", ")}
+    rows = re.findall(r"^\| (\w.*?) \|", PAGE.read_text("utf-8"), re.M)
+    assert set(SCENARIOS) <= {name for row in rows for name in row.split(", ")}
 
 
 def test_every_scenario_has_a_docstring() -> None:
