@@ -1,17 +1,48 @@
-"""Sample tasks and thread assertions for tests of the blocking client."""
+"""Sample tasks, virtual timeouts and thread assertions for tests of the blocking client."""
 
 from __future__ import annotations
 
 import sys
+import threading
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any
+from unittest import mock
 
 from tq import TaskSpec
+from tq.client.io import sync_driver
 from tq.client.io.sync_driver import SyncDriver
+from tq.sim.clock import VirtualClock
 
 ID = bytes(range(16))
 TASK: dict[str, Any] = {"id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "pending"}
+
+
+@contextmanager
+def time_out_when(condition: Callable[[], bool], clock: VirtualClock | None = None) -> Iterator[None]:
+    """Hold the timeouts of calls in the block until ``condition`` is true, and then let them expire without waiting.
+
+    The client waits on locks, which the kernel times, so a virtual clock is not enough. ``clock`` advances by the time
+    that is skipped. A client with a real clock needs a long timeout, because its I/O thread also drops overdue calls.
+    """
+
+    class Waiter:
+        def __init__(self) -> None:
+            self._released = threading.Event()
+            self.release = self._released.set
+
+        def acquire(self, timeout: float) -> bool:
+            while not condition():
+                if self._released.wait(0.001):
+                    return True
+            if clock is not None:
+                clock.advance_ms(round(timeout * 1000))
+            return False
+
+    with mock.patch.object(sync_driver, "_new_waiter", Waiter):
+        yield
 
 
 def assert_no_client_thread() -> None:

@@ -260,9 +260,10 @@ def test_cancelling_a_large_request_keeps_the_connection_valid(run: Run) -> None
         async with AsyncClient(broker.address) as client, anyio.create_task_group() as group:
             group.start_soon(client.get, ID)
             await until(lambda: bool(broker.requests))
-            with anyio.move_on_after(0.05) as scope:
-                await client.submit("echo", bytes(9 << 20))
-            assert scope.cancelled_caught
+            async with anyio.create_task_group() as writer:
+                writer.start_soon(client.submit, "echo", bytes(9 << 20))
+                await until(lambda: bool(client._driver._stream.unsent))
+                writer.cancel_scope.cancel()
             may_continue.set()
             assert (await client.submit("echo", b"next")).outcome == "created"
         assert [len(request.specs[0]) > 1_000 for request in broker.requests[1:]] == [True, False]
@@ -450,8 +451,9 @@ def test_event_iteration_ends_on_timeout(run: Run) -> None:
     feed = Feed()
 
     async def main() -> None:
-        async with AsyncClient(broker.address) as client:
-            assert [event.position async for event in client.events(after=(3, 0), timeout=0.5)] == [(9, 1)]
+        async with AsyncClient(broker.address) as client, client.events(after=(3, 0), timeout=0.01) as events:
+            await client.submit("echo")  # The reply follows the event, so the event cannot race with the timeout.
+            assert [event.position async for event in events] == [(9, 1)]
             assert feed.subscriptions[0].after == [3, 0]
 
     with FakeBroker(feed) as broker:

@@ -2,64 +2,65 @@
 
 from __future__ import annotations
 
-import threading
-
 import pytest
 
-from tq.client.clock import SteadyClock
-from tq.system import RealClock
+from tq import portability
+from tq.client.clock import DRIFT_MS_MAX, SteadyClock
+from tq.sim.clock import VirtualClock
 
 HOUR_MS = 3_600_000
+TICK_MS = 10
 
 
-class Moved(RealClock):
-    """A clock that the test freezes or shifts."""
+class Source(VirtualClock):
+    """A clock that the test freezes or shifts, and a kernel tick counter that neither affects."""
 
-    def __init__(self) -> None:
-        self.ahead_ms = 0
-        self.stands_at_ms: int | None = None
+    ahead_ms = 0
+    frozen_at_ms: int | None = None
 
     def monotonic_ms(self) -> int:
-        return (super().monotonic_ms() if self.stands_at_ms is None else self.stands_at_ms) + self.ahead_ms
+        return (super().monotonic_ms() if self.frozen_at_ms is None else self.frozen_at_ms) + self.ahead_ms
+
+    def ticks_ms(self) -> int:
+        return super().monotonic_ms() // TICK_MS * TICK_MS
 
 
-def let_pass(ms: int) -> None:
-    held = threading.Lock()
-    held.acquire()
-    held.acquire(timeout=ms / 1000)
+@pytest.fixture
+def source(monkeypatch: pytest.MonkeyPatch) -> Source:
+    source = Source()
+    monkeypatch.setattr(portability, "kernel_ticks_ms", source.ticks_ms)
+    return source
 
 
-def passed_ms(clock: SteadyClock, ms: int) -> int:
-    """Wait in real time, and return the elapsed time according to ``clock``."""
+def assert_advances(clock: SteadyClock, source: Source, ms: int) -> None:
     started_ms = clock.monotonic_ms()
-    let_pass(ms)
-    return max(clock.monotonic_ms() for _ in range(50)) - started_ms
+    source.advance_ms(ms)
+    # It takes many equal readings to detect a frozen source.
+    assert max(clock.monotonic_ms() for _ in range(50)) - started_ms == pytest.approx(ms, abs=DRIFT_MS_MAX)
 
 
-def test_clock_advances_while_the_source_is_frozen() -> None:
-    moved = Moved()
-    clock = SteadyClock(moved)
-    moved.stands_at_ms = moved.monotonic_ms()
-    assert passed_ms(clock, 200) >= 130
-    assert passed_ms(clock, 200) >= 130
-    moved.stands_at_ms = None
-    assert 1_000 <= passed_ms(clock, 1_500) < 5_000  # A correction can move the clock back slightly.
+def test_clock_advances_while_the_source_is_frozen(source: Source) -> None:
+    clock = SteadyClock(source)
+    source.frozen_at_ms = source.monotonic_ms()
+    assert_advances(clock, source, 200)
+    assert_advances(clock, source, 200)
+    source.frozen_at_ms = None
+    source.advance_ms(1_500)
+    assert clock.monotonic_ms() == source.monotonic_ms()
 
 
 @pytest.mark.parametrize("by_ms", [HOUR_MS, -HOUR_MS])
-def test_clock_ignores_jumps_of_the_source(by_ms: int) -> None:
-    moved = Moved()
-    clock = SteadyClock(moved)
+def test_clock_ignores_jumps_of_the_source(source: Source, by_ms: int) -> None:
+    clock = SteadyClock(source)
     started_ms = clock.monotonic_ms()
     for _ in range(3):
-        moved.ahead_ms += by_ms
-        assert abs(clock.monotonic_ms() - started_ms) < 5_000
-    assert passed_ms(clock, 200) >= 130
+        source.ahead_ms += by_ms
+        assert clock.monotonic_ms() == started_ms
+    assert_advances(clock, source, 200)
 
 
-def test_clock_follows_a_healthy_source() -> None:
-    real = RealClock()
-    clock = SteadyClock(real)
+def test_clock_follows_a_healthy_source(source: Source) -> None:
+    clock = SteadyClock(source)
     for _ in range(1_000):
-        before_ms = real.monotonic_ms()
-        assert before_ms <= clock.monotonic_ms() <= real.monotonic_ms()
+        source.advance_ms(7)
+        assert clock.monotonic_ms() == source.monotonic_ms()

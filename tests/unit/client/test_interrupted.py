@@ -51,7 +51,7 @@ def no_answer(client: Client) -> None:
 CALLS: dict[str, Callable[[Client], object]] = {
     "submit": lambda client: client.submit("echo", b"hello", queue="mail", tags=["a"]),
     "submit_many": lambda client: client.submit_many([TaskSpec("echo"), TaskSpec("echo", "no bytes")]),
-    "wait": lambda client: client.wait(ID, 5),
+    "wait": lambda client: client.wait(ID, 30),
     "claim": lambda client: client.register_worker(["echo"]).claim(),
     "events": lambda client: client.events().close(),
     "no_answer": no_answer,

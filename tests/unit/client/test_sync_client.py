@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_broker import CLOSE, FakeBroker, reply_created
-from tests.unit.client.sync_support import ID, TASK, assert_no_client_thread, grant
+from tests.unit.client.sync_support import ID, TASK, assert_no_client_thread, grant, time_out_when
 from tq import Client, TaskSpec
 from tq.client import sync_client
 from tq.client.blocking_warning import CallerGone, call_for_coroutine
@@ -32,6 +32,7 @@ from tq.errors import (
     to_wire,
 )
 from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
 
 
 def error(request: Any, exception: Exception) -> m.ErrorReply:
@@ -159,11 +160,15 @@ def test_timeout_applies_to_a_silent_broker() -> None:
     def answer(request: Any) -> Any:
         return reply_created(request) if len(broker.requests) == 1 else None
 
-    with FakeBroker(answer) as broker, Client(broker.address) as client:
-        client.submit("echo")  # Connect first, so that connecting does not race with the timeout.
-        with pytest.raises(BrokerUnavailable, match="unknown") as caught:
-            client.submit("echo", request_timeout=0.2)
-        assert caught.value.detail["sent"]
+    clock = VirtualClock()
+    with FakeBroker(answer) as broker, Client(broker.address, clock=clock) as client:
+        client.submit("echo")  # The next call can then begin on the fast path.
+        with (
+            time_out_when(lambda: len(broker.requests) == 2, clock),
+            pytest.raises(BrokerUnavailable, match="unknown") as caught,
+        ):
+            client.submit("echo", request_timeout=2.5)
+        assert (caught.value.detail["sent"], caught.value.detail["waited_ms"]) == (True, 2_500)
 
 
 def test_timeout_applies_without_any_broker(dead_address: str) -> None:
@@ -461,10 +466,12 @@ def test_wait_polls_until_the_task_finishes() -> None:
 
 
 def test_wait_times_out() -> None:
-    with FakeBroker(lambda _request: None) as broker, Client(broker.address, timeout=3_600) as client:
-        with pytest.raises(WaitTimeout, match="not cancelled"):
+    clock = VirtualClock()
+    started_ms = clock.monotonic_ms()
+    with FakeBroker(lambda _request: None) as broker, Client(broker.address, timeout=3_600, clock=clock) as client:
+        with time_out_when(lambda: bool(broker.requests), clock), pytest.raises(WaitTimeout, match="not cancelled"):
             client.wait(ID, 0.2)
-        assert broker.requests[0].wait_ms <= 200
+        assert broker.requests[0].wait_ms == clock.monotonic_ms() - started_ms == 200
 
 
 def test_wait_with_zero_timeout_reports_the_state() -> None:
@@ -612,14 +619,13 @@ def test_unconfirmed_subscription_is_closed() -> None:
             ended.set()
         return reply_created(request) if isinstance(request, m.SubmitTask) else None
 
-    with FakeBroker(answer) as broker, Client(broker.address, timeout=0.2) as client:
-        client.submit("echo", request_timeout=20)  # Connect first, so that connecting does not race with the timeout.
-        with pytest.raises(BrokerUnavailable):
+    with FakeBroker(answer) as broker, Client(broker.address) as client:
+        with time_out_when(lambda: bool(broker.requests)), pytest.raises(BrokerUnavailable):
             client.events()
         assert ended.wait(10)
         broker.drop()
-        client.submit("echo", request_timeout=20)
-        assert [type(request) for request in broker.requests[1:]] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
+        client.submit("echo")
+        assert [type(request) for request in broker.requests] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
 
 
 # ---- Sessions ----------------------------------------------------------------------------------------
@@ -692,8 +698,8 @@ def test_lost_claim_is_repeated_with_its_sequence_number() -> None:
         worker.claims = [[grant(1)], CLOSE, [], None, [grant(2)], [], []]
         session.claim()
         session.claim()  # This claim is lost with its connection, and resent.
-        with pytest.raises(BrokerUnavailable):
-            session.claim(timeout=1)  # Long enough for a busy machine to send the request.
+        with time_out_when(lambda: None not in worker.claims), pytest.raises(BrokerUnavailable):
+            session.claim()
         session.claim()  # This repeats the claim that got no reply.
         session.claim()
         session.claim(seq=9)

@@ -45,7 +45,7 @@ def test_task_lifecycle(client: Client, session: Session) -> None:
     assert (running.state, running.worker, running.fence) == ("running", "w1", grant.fence)
     assert session.complete(grant, b"r", content_type="text/plain") == "applied"
     assert session.complete(grant, b"r", content_type="text/plain") == "already"
-    info = client.wait(task.id, 5)
+    info = client.wait(task.id)
     assert (info.state, info.result, info.result_content_type, info.payload) == ("completed", b"r", "text/plain", None)
     info = client.get(task.id)
     assert (info.payload, info.tags, info.headers, info.more) == (b"p", ("t",), {"h": "v"}, {})
@@ -193,7 +193,8 @@ def test_page_with_a_short_timeout_uses_one_reply(client: Client, monkeypatch: p
     monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 3)
     for _ in range(9):
         client.submit("echo")
-    page = client.list(tag="x", timeout=4)
+    monkeypatch.setattr("tq.client.operations.tasks.LIST_RESERVE_MS", 60_000)
+    page = client.list(tag="x", timeout=59)
     assert (page.tasks, page.cursor is None) == ([], False)
 
 

@@ -40,7 +40,7 @@ def test_dependent_task_waits_for_all_members(client: Client, session: Session) 
         session.complete(grant, b"r" + grant.payload)
     info = client.group(book.id)
     assert (info.name, info.state, info.total, info.failed, info.members["completed"]) == ("book", "completed", 3, 0, 3)
-    assert client.wait(book.id, 1).state == "completed"
+    assert client.wait(book.id, 0).state == "completed"
     assert client.get(total.id).state == "pending"
     first = client.group_members(book.id, limit=2)
     rest = client.group_members(book.id, cursor=first.cursor)

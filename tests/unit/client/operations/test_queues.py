@@ -168,4 +168,4 @@ def test_wait_follows_a_debounced_replacement(client: Client) -> None:
     assert client.get(first.id).replaced_by == last.id
     assert f"replaced by task {last.id.replace('-', '')}" in client.explain(first.id).why
     client.cancel(last.id)
-    assert client.wait(first.id, timeout=5).id == last.id
+    assert client.wait(first.id, timeout=30).id == last.id
