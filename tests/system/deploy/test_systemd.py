@@ -49,6 +49,11 @@ def test_a_worker_outlives_a_child_that_runs_out_of_memory() -> None:
     assert settings("tq-worker@.service")["Service"]["OOMPolicy"] == "continue"
 
 
+def test_a_worker_stops_before_a_local_broker_without_requiring_one() -> None:
+    unit = settings("tq-worker@.service")["Unit"]
+    assert [key for key, value in unit.items() if "tq-broker.service" in value.split()] == ["after"]
+
+
 @needs_systemd
 @pytest.mark.parametrize("name", EXPOSURE_MAX)
 def test_systemd_verify_prints_no_warning(name: str, tmp_path: Path) -> None:
