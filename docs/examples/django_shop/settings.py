@@ -36,6 +36,7 @@ TASKS = {
         "OPTIONS": {
             "enqueue_on_commit": True,
             "submit_on_commit": True,
+            "deduplicate_replays": True,
             "runtime": "asyncio",
             "unreachable_timeout": 3,
             "timeout": 5,

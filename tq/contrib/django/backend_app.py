@@ -60,6 +60,10 @@ class DjangoApp(App):
                 self._copy_settings(settings)
                 self._options, self.is_configured = options, True
 
+    @property
+    def deduplicates_replays(self) -> bool:
+        return bool(self._options.get("deduplicate_replays"))
+
     def _connect(self) -> Client:
         # Settings that select another backend, as for tests, must not reach whichever broker happens to be running.
         if not self.has_backend:

@@ -18,7 +18,7 @@ APP_OPTIONS: Final = frozenset({
     "brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "unreachable_timeout", "reach",
     "codec", "middleware", "worker_middleware", "publish_options", "runtime",
 })  # fmt: skip
-BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "submit_on_commit", "task"}
+BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "submit_on_commit", "deduplicate_replays", "task"}
 
 
 def build_settings(alias: str, options: Mapping[str, Any]) -> App:
@@ -28,7 +28,8 @@ def build_settings(alias: str, options: Mapping[str, Any]) -> App:
     try:
         check_names(location, options, BACKEND_OPTIONS)
         validate_options(f"{location}['task']", options.get("task", {}))
-        check_bool("submit_on_commit", options.get("submit_on_commit", False))
+        for name in ("submit_on_commit", "deduplicate_replays"):
+            check_bool(name, options.get(name, False))
         given["codec"] = _resolve(given.get("codec"))
         for name in ("middleware", "worker_middleware"):
             if not isinstance(layers := given.get(name, ()), list | tuple):

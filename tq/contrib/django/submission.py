@@ -1,13 +1,18 @@
 """A submission that is prepared now and possibly sent after a commit, for ``enqueue`` and ``on_commit``.
 
-In a durable task, its ID is derived from the call, so that the broker drops a replay's repeats as it does for an
-outbox. The call is not recorded, because histories of 0.6.0 lack such a record, and its workers would pause at one.
+With the backend option ``deduplicate_replays``, a durable task derives the ID from the call, so that the broker drops a
+replay's repeats as it does for an outbox. The call is not recorded, because histories of 0.6.0 lack such a record, and
+its workers would pause at one.
+
+The option cannot be the default. Code that keeps its own record of its calls can make a new, equal call at any point of
+a replay, and nothing distinguishes that call from a repeat.
 """
 
 from __future__ import annotations
 
 import logging
 import uuid
+from functools import cache
 from typing import Any, Final
 
 import attrs
@@ -47,12 +52,14 @@ class Submission:
         self._is_dry_run = step_log is not None and step_log.is_dry_run
         self._is_replay = step_log is not None and step_log.is_rerun
         self._parent: Context | None = None
+        parent = context if getattr(task.app, "deduplicates_replays", False) else None  # Only a backend's app has it.
         if spec.id is not None:
             self.id = to_text(to_bytes("id", spec.id))
-        elif context is not None and (id := _derive_id(context, TaskCall(task.definition, args, kwargs), spec.payload)):
-            self._parent, self.id = context, id
+        elif parent is not None and (id := _derive_id(parent, TaskCall(task.definition, args, kwargs), spec.payload)):
+            self._parent, self.id = parent, id
         else:
             self.id = str(uuid.UUID(int=0)) if self._is_dry_run else task.app.client.new_ids(1)[0]
+        self._may_repeat = self._is_replay and spec.id is None
         self._spec = attrs.evolve(spec, id=self.id)
 
     def send(self) -> Submitted | None:
@@ -61,11 +68,17 @@ class Submission:
             return None
         try:
             if self._parent is None:
-                return self._app.client.submit_spec(self._spec)
+                return self._send_directly()
             return run_effects(retry_during_outages(self._parent.ensure_step_log(), self._send_as_child))
         except TqError as error:
             report_unsubmitted(self._spec.type, self.id, error)
             raise
+
+    def _send_directly(self) -> Submitted:
+        submitted = self._app.client.submit_spec(self._spec)
+        if self._may_repeat and submitted.outcome == "created":
+            _warn_once_about_replay(self._spec.type)
+        return submitted
 
     def _send_as_child(self) -> Effects[Submitted | None]:
         # Only a batch names its parent, which makes the broker retain the task for as long as replays can repeat it.
@@ -90,6 +103,16 @@ class Submission:
 def report_unsubmitted(type: str, id: str, error: TqError) -> None:
     """Log which task a failed submission was for. Django's own report names only the view or the commit hook."""
     log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
+
+
+@cache
+def _warn_once_about_replay(type: str) -> None:
+    log.warning(
+        "tq: a replay has submitted task %s, which may therefore run twice. Each replay repeats the calls of "
+        "`enqueue()` and `on_commit()` outside a step. Make the call inside a step. For a task of a Django backend "
+        "that an `@app.durable_task` submits, you can instead set the backend option `deduplicate_replays`.",
+        type,
+    )
 
 
 def _derive_id(parent: Context, call: TaskCall, payload: bytes) -> str | None:

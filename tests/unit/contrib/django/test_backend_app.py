@@ -32,7 +32,7 @@ from tq import (
     group,
     sleep,
 )
-from tq.contrib.django import TqBackend, app, on_commit, options, waiting_thread
+from tq.contrib.django import TqBackend, app, on_commit, options, submission, waiting_thread
 from tq.contrib.django.framework import NAME, SUCCESSFUL, framework, signals
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, assert_replays, inline, memory_broker
@@ -86,6 +86,12 @@ def ship(order: int) -> None:
 wording = "first"
 
 
+@pytest.fixture
+def deduplication() -> Iterator[None]:
+    with with_options(deduplicate_replays=True):
+        yield
+
+
 @app.durable_task
 def follow_up(rounds: int) -> None:
     try:
@@ -105,6 +111,7 @@ async def follow_up_async() -> None:
     await sleep(10 * DAY)
 
 
+@pytest.mark.usefixtures("deduplication")
 def test_replays_repeat_no_submission_even_after_its_retention(broker: MemoryBroker) -> None:
     follow_up.submit(2)
     follow_up_async.submit()
@@ -123,10 +130,47 @@ def nag() -> None:
         wait()
 
 
+@pytest.mark.usefixtures("deduplication")
 def test_call_that_a_replay_skips_does_not_suppress_a_later_one(broker: MemoryBroker) -> None:
     nag.submit()
     broker.advance(5 * DAY)
     assert Counter(calls) == {"guarded": 4, "plain": 4, 1: 1}
+
+
+unsent: list[str] = []
+
+
+@app.durable_task
+def flush() -> None:
+    while unsent:
+        remind.enqueue(unsent.pop())
+        on_commit(ship).submit(1)
+        if current().attempt == 1:
+            raise OSError
+    sleep(DAY)
+    sleep(DAY)
+
+
+def test_by_default_no_call_is_dropped_and_a_replay_warns_once(
+    broker: MemoryBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    submission._warn_once_about_replay.cache_clear()
+    handle = flush.submit()
+    for _ in range(3):
+        unsent.extend(["equal"] * 2)
+        broker.advance(0.9 * DAY)
+    assert Counter(calls) == {"equal": 6, 1: 6}
+    warned = [record.args for record in caplog.records if record.name == "tq.contrib.django"]
+    assert warned == [(remind.module_path,), (ship.name,)]
+    assert handle.status().state == "completed"
+
+
+def test_by_default_a_dry_run_submits_nothing(broker: MemoryBroker) -> None:
+    handle = follow_up_async.submit()
+    broker.advance(DAY)
+    assert_replays(app, broker.client.export_history(handle.id))
+    broker.advance(DAY)
+    assert calls == ["async"]
 
 
 class SaltedPickle:
@@ -138,7 +182,7 @@ class SaltedPickle:
 
 
 def test_call_that_a_replay_cannot_recognize_is_submitted() -> None:
-    own = App()
+    own = TqBackend("salted", {"OPTIONS": {"deduplicate_replays": True}}).app
 
     @own.task(codec=SaltedPickle())
     def store(record: Any) -> None:
@@ -153,6 +197,7 @@ def test_call_that_a_replay_cannot_recognize_is_submitted() -> None:
     assert calls == [7]
 
 
+@pytest.mark.usefixtures("deduplication")
 def test_changed_call_is_not_submitted_by_a_dry_run_and_is_reported_by_a_replay(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -324,7 +369,9 @@ def test_published_options_apply_to_other_submitters() -> None:
         assert broker.client.get(submit_from_another_version(broker, end, "normally").id).attempts_max == 2
 
 
-@pytest.mark.parametrize("wrong", [{"codec": "no.such"}, {"middleware": "a.B"}, {"submit_on_commit": "no"}])
+@pytest.mark.parametrize(
+    "wrong", [{"codec": "no.such"}, {"middleware": "a.B"}, {"submit_on_commit": "no"}, {"deduplicate_replays": "no"}]
+)
 def test_invalid_option_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ImproperlyConfigured):
         TqBackend("wrong", {"OPTIONS": wrong})
