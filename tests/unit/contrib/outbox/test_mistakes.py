@@ -1,0 +1,95 @@
+"""Mistakes with SQLAlchemy and FastAPI are reported, and correct programs are not."""
+
+from contextlib import suppress
+
+import pytest
+from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
+from sqlalchemy import create_engine, text
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import Session
+
+from tq import App
+from tq.contrib.outbox import create_tables, outbox
+from tq.testing import memory_broker
+
+app = App()
+
+
+@app.task
+def ship() -> None: ...
+
+
+@pytest.fixture
+def engine(tmp_path):
+    create_tables(url := f"sqlite:///{tmp_path}/shop.db")
+    engine = create_engine(url)
+    with memory_broker() as broker:
+        broker.use(app)
+        yield engine
+    engine.dispose()
+
+
+def list_warnings(caplog):
+    return [record.args for record in caplog.records if record.name == "tq.client.outbox"]
+
+
+def count_rows(engine):
+    with engine.connect() as connection:
+        return connection.scalar(text("SELECT count(*) FROM tq_outbox"))
+
+
+def test_submission_after_the_last_commit_is_reported(engine, caplog):
+    with Session(engine) as session, outbox(session):
+        ship.submit()
+        session.commit()
+        lost = ship.submit()
+        session.begin_nested().commit()
+    assert (count_rows(engine), list_warnings(caplog)) == (1, [(lost.id,)])
+
+
+def test_committed_submissions_are_not_reported(engine, caplog):
+    with Session(engine) as session, session.begin(), outbox(session):
+        ship.submit()
+    with engine.begin() as connection, Session(connection) as session, outbox(session):
+        ship.submit()
+    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, outbox(session):
+        ship.submit()
+    assert (count_rows(engine), list_warnings(caplog)) == (3, [])
+
+
+def test_rollbacks_and_exceptions_are_not_reported(engine, caplog):
+    with Session(engine) as session, outbox(session):
+        ship.submit()
+        session.rollback()
+    with Session(engine) as session, suppress(OSError), outbox(session):
+        ship.submit()
+        raise OSError
+    with suppress(OSError), Session(engine) as session:
+        with outbox(session):
+            ship.submit()
+        raise OSError
+    assert (count_rows(engine), list_warnings(caplog)) == (0, [])
+
+
+@pytest.mark.parametrize(("is_async", "rows", "warnings"), [(False, 0, 1), (True, 1, 0)])
+def test_dependency_that_does_not_cover_its_route_is_reported(engine, caplog, is_async, rows, warnings):
+    def begin():
+        with Session(engine) as session, session.begin(), outbox(session):
+            yield
+
+    async def abegin():
+        with Session(engine) as session, session.begin(), outbox(session):
+            yield
+
+    api = FastAPI(dependencies=[Depends(abegin if is_async else begin)])
+    api.post("/")(lambda: ship.submit().id)
+    TestClient(api).post("/").raise_for_status()
+    assert (count_rows(engine), len(list_warnings(caplog))) == (rows, warnings)
+
+
+def test_error_for_a_dropped_table_gives_the_fix(engine):
+    with Session(engine) as session, outbox(session):
+        session.execute(text("DROP TABLE tq_outbox"))
+        with pytest.raises(OperationalError, match="include_name"):
+            ship.submit()

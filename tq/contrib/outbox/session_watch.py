@@ -1,0 +1,73 @@
+"""Reports the tasks that a SQLAlchemy session discards because it is closed without a commit.
+
+The end of an ``outbox()`` block cannot show this, because the commit often follows the block.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import Any, Final
+from weakref import WeakKeyDictionary, ref
+
+from tq.contrib.outbox.inserts import is_instance
+
+log: Final = logging.getLogger("tq.client.outbox")
+_WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
+
+
+def expect_commit(session: Any, result: Any, task_id: str) -> None:
+    """Log a warning if ``session`` neither commits nor rolls back the insert that has returned ``result``."""
+    from sqlalchemy.engine import Connection
+
+    session, connection = getattr(session, "sync_session", session), getattr(result, "connection", None)
+    if not is_instance(session, "sqlalchemy.orm.Session"):
+        return  # A `Connection` emits the same event for `close()` as for an intended rollback.
+    # A mock or a subclass can return any result, and may already have committed.
+    if isinstance(connection, Connection) and connection.in_transaction() and not _is_autocommit(connection):
+        if session not in _WATCHES:
+            _WATCHES[session] = _Watch(session)
+        # A strong reference could keep an abandoned session alive through the connection's listeners.
+        _WATCHES[session].uncommitted = ref(connection), task_id
+
+
+def expect_rollback(session: Any) -> None:
+    """Let ``session`` discard its tasks without a warning. Any other kind of connection is ignored."""
+    session = getattr(session, "sync_session", session)
+    if is_instance(session, "sqlalchemy.orm.Session") and session in _WATCHES:
+        _WATCHES[session].uncommitted = None
+
+
+class _Watch:
+    """The listeners of one session. They last as long as the session, because an event cannot remove its listener."""
+
+    def __init__(self, session: Any) -> None:
+        from sqlalchemy import event
+
+        self.uncommitted: tuple[ref[Any], str] | None = None  # The connection and the task ID of the latest write.
+        event.listen(session, "after_commit", self._on_commit)
+        event.listen(session, "after_rollback", expect_rollback)
+        event.listen(session, "after_transaction_end", self._on_end)
+
+    def _on_commit(self, session: Any) -> None:
+        if not session.in_nested_transaction():
+            self.uncommitted = None
+
+    def _on_end(self, _session: Any, transaction: Any) -> None:
+        if self.uncommitted is None or transaction.parent is not None:
+            return
+        (connection, task_id), self.uncommitted = self.uncommitted, None
+        # A connection that stays open belongs to the caller, who can still commit it.
+        if getattr(connection(), "closed", True) and sys.exception() is None:
+            log.warning(
+                "tq: a SQLAlchemy session was closed without a commit, which discards task %s and any other tasks in "
+                "its transaction. Commit after the last submission in the `outbox()` block, or submit outside the "
+                "block. To discard tasks intentionally, call `rollback()`.",
+                task_id,
+            )
+
+
+def _is_autocommit(connection: Any) -> bool:
+    if connection.dialect.name == "sqlite":
+        return not getattr(connection.connection.driver_connection, "in_transaction", True)
+    return bool(getattr(connection.connection.dbapi_connection, "autocommit", False))
