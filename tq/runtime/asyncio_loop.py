@@ -1,10 +1,10 @@
-"""Access to the callbacks that an asyncio loop is about to run, and to the thread's running loop."""
+"""Access to the callbacks that an asyncio loop is about to run, and to the thread's running and current loops."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context as Variables
 from typing import Any, Final
 
@@ -58,6 +58,40 @@ def _without_running_loop() -> Iterator[None]:
         asyncio._set_running_loop(loop)
         if task is not None:
             asyncio._enter_task(loop, task)
+
+
+@contextmanager
+def preserve_current_loop() -> Iterator[None]:
+    """Keep ``asyncio.get_event_loop()`` working after a block that unsets the thread's loop, as ``asyncio.run`` does.
+
+    If the thread had no loop, it keeps an open loop that the block has set.
+    """
+    import asyncio
+
+    before, was_set = _peek_current_loop(), getattr(_get_policy_state(), "_set_called", True)
+    try:
+        yield
+    finally:
+        after = _peek_current_loop()
+        if after is not before and (before is not None or after.is_closed()):
+            asyncio.set_event_loop(before)
+        if not was_set and _peek_current_loop() is None and (state := _get_policy_state()) is not None:
+            state._set_called = False  # Only then does `get_event_loop` create a loop on demand.
+
+
+def _peek_current_loop() -> Any:
+    """Return the thread's current loop or None, without creating a loop, which later forks would share."""
+    if sys.version_info >= (3, 14):
+        with suppress(RuntimeError):
+            return sys.modules["asyncio"].get_event_loop()
+    return getattr(_get_policy_state(), "_loop", None)
+
+
+def _get_policy_state() -> Any:
+    """Return the loop policy's thread-local state, if any. No future Python reaches this, so it has no probe."""
+    if sys.version_info >= (3, 14):
+        return None
+    return getattr(sys.modules["asyncio"].get_event_loop_policy(), "_local", None)
 
 
 # ---- Probes ------------------------------------------------------------------------------------------

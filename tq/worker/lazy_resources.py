@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from tq.errors import ResourceFailed
+from tq.runtime.asyncio_loop import preserve_current_loop
 from tq.util import interrupt_safe
 from tq.util.event_loop import current_loop_library
 
@@ -56,7 +57,8 @@ class LazyResource:
         if self._creation is not None and not self._creation.has_failed:
             return False
         self._creation = _Creation(interrupt_safe.Event())
-        self._run(self._creation)
+        with preserve_current_loop():
+            self._run(self._creation)
         return not self._creation.has_failed
 
     def get(self) -> Any:
