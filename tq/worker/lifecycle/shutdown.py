@@ -7,7 +7,9 @@ unable to start cleaning up because it is waiting for one. They therefore receiv
 
 from __future__ import annotations
 
+import math
 import signal
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -16,8 +18,10 @@ import trio
 from tq.system import Clock
 from tq.worker.core import CLEANUP_MS, WorkerCore, WorkerState
 from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.threads import HandlerThread
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.sweeper import POLL_S, send_signal
+from tq.worker.logger import get_log
 
 TERMINATE_AFTER_S: Final = CLEANUP_MS / 1000 - 0.5
 
@@ -58,13 +62,26 @@ class Shutdown:
         attempts = self._core.attempts.list_active()
         starts_ms = [attempt.started_ms for attempt in attempts if attempt.handler.executor != "process"]
         age_s_max = (self._clock.monotonic_ms() - min(starts_ms)) / 1000 if starts_ms else None
-        self._guard.select(age_s_max, self._children.pids_running(attempts))
+        self._guard.select(age_s_max, self._children.pids_running(attempts), self._measure_thread_ages())
+
+    def _measure_thread_ages(self) -> dict[int, float]:
+        ages_s = {each: -math.inf for each in threading.enumerate() if isinstance(each, HandlerThread)}
+        for attempt in self._core.attempts.running.values():
+            if isinstance(thread := attempt.executor_handle, HandlerThread):
+                ages_s[thread] = (self._clock.monotonic_ms() - attempt.started_ms) / 1000
+        return {each.native_id: age_s for each, age_s in ages_s.items() if each.native_id and not each.is_retired}
 
     async def _terminate_subprocesses(self) -> None:
         with trio.move_on_after(TERMINATE_AFTER_S):
             while self._core.attempts.list_active():
                 await trio.sleep(POLL_S)
         signalled: set[int] = set()
+        if pids := self._guard.find_selected():
+            get_log().info(
+                "ending the subprocesses that may belong to interrupted tasks",
+                pids=sorted(pids),
+                hint="to keep a program running, start it with `start_new_session=True`.",
+            )
         while (running := self._guard.find_selected()) or self._core.attempts.list_active():
             send_signal(running - signalled, signal.SIGTERM)
             signalled |= running

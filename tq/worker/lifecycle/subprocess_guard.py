@@ -77,18 +77,21 @@ class SubprocessGuard:
                     programs.add((pid, portability.process_start_s(pid)))
         return programs
 
-    def select(self, age_s_max: float | None, child_pids: list[int]) -> None:
+    def select(self, age_s_max: float | None, child_pids: list[int], thread_ages_s: dict[int, float]) -> None:
         """Select the subprocesses, including future ones, that may belong to the attempts that a shutdown interrupts.
 
         Args:
             age_s_max: The age of the oldest such attempt in the worker's own process, or None if there is none.
             child_pids: The child processes that are running the other attempts.
+            thread_ages_s: The age of each handler thread's attempt, by native thread ID, or -inf for an idle thread.
         """
         scope = self._scope
         if scope is None:
             return
         group = NO_GROUP if age_s_max is None else scope.worker_group
-        started_after_s = portability.process_clock_s() - (age_s_max or 0)
+        now_s = portability.process_clock_s()
+        # A program that a handler thread has started can belong to no interrupted attempt but that thread's own.
+        ages_s = {pid: age_s for id, age_s in thread_ages_s.items() for pid in portability.list_thread_children(id)}
         spared, survivors = [*scope.spared, *scope.child_groups], []
         for pid, own_group in sweeper.list_members([group, *child_pids]).items():
             with suppress(OSError, psutil.Error):  # The process has exited.
@@ -96,7 +99,7 @@ class SubprocessGuard:
                     spared.append(pid)
                 elif own_group == group and pid not in spared:
                     start_s = portability.process_start_s(pid)
-                    if start_s < started_after_s or (pid, start_s) in self._resource_programs:
+                    if start_s < now_s - ages_s.get(pid, age_s_max or 0) or (pid, start_s) in self._resource_programs:
                         survivors.append(pid)
         self._selected = sweeper.Scope(scope.worker_pid, group, spared, child_pids, survivors)
 

@@ -59,6 +59,24 @@ def test_shutdown_ends_only_the_subprocesses_of_returned_tasks(rig: RestartRig) 
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.skipif(not os.path.exists("/proc/thread-self/children"), reason="the kernel lists no children of threads")
+@pytest.mark.parametrize("executor", ["thread", "process"], ids=["reused thread", "idle thread"])
+def test_program_of_a_finished_task_survives_an_older_returned_task(rig: RestartRig, executor: str) -> None:
+    worker = rig.start("--drain", "0s")
+    rig.begin("hold", "older")
+    rig.result(rig.submit("start_server"))
+    rig.begin(f"run_stubborn.{executor}", "thread")
+    eventually("the server has a child", lambda: bool(rig.pids("server")), worker, WAIT_S)
+    sweeper_pid = rig.find_sweeper()
+    try:
+        os.kill(worker.pid, signal.SIGTERM)
+        rig.wait_for_exit(worker.pid, sweeper_pid, *rig.pids("thread"))
+        assert list(map(is_running, rig.pids("server"))) == [True] * 2
+    finally:
+        for pid in filter(is_running, rig.pids("server")):
+            os.kill(pid, signal.SIGKILL)
+
+
 def test_shutdown_lets_lazy_resources_close_their_programs(rig: RestartRig) -> None:
     worker = rig.start("--drain", "0s")
     rig.begin("hold", "long")
