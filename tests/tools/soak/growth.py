@@ -8,7 +8,7 @@ Sample = Mapping[tuple[str, str], float]
 """One minute's measurements, by process and name. A name's first word is its kind."""
 
 NOISE = {
-    "memory_mb": (3, 0.03),
+    "memory_mb": (1, 0.01),
     "allocations": (10_000, 0.02),
     "objects": (100, 0.1),
     # The charts collect these pairs of histograms for a whole day.

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from tq.broker.server.turn_limiter import TurnLimiter
+from tq.raft.transport.read_buffer import read_bytes
 from tq.raft.transport.tls_socket import TlsSocket
 
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
@@ -37,7 +38,7 @@ class SocketTransport:
         self.socket = sock
         self.is_secure = False
         self.send: Callable[[bytes | memoryview], int] = sock.send if is_plaintext else _reject_early_send
-        self.recv: Callable[[int], bytes] = sock.recv
+        self.recv: Callable[[int], bytes] = partial(read_bytes, sock.recv_into)
         self.shutdown_write: Callable[[], None] = partial(sock.shutdown, socket.SHUT_WR)
         """Closes the sending direction. Raises OSError if the client has disconnected."""
 
@@ -63,7 +64,7 @@ class SocketTransport:
             raise ConnectionAbortedError("the client disconnected before sending any data")
         if context is None or first_byte != TLS_HANDSHAKE_BYTE:
             self.send = self.socket.send
-            return self.socket.recv(size)
+            return self.recv(size)
         tls = TlsSocket(self.socket, context)
         early_data = await tls.handshake(
             None if limiter is None else lambda is_first: limiter.wait(is_new_client=is_first)

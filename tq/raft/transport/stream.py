@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+from functools import partial
 from ssl import SSLCertVerificationError, SSLContext, SSLEOFError, SSLError, SSLZeroReturnError
 from typing import Protocol
 
@@ -15,6 +16,7 @@ import trio
 
 from tq import limits, portability
 from tq.model import verify_codes
+from tq.raft.transport.read_buffer import read_bytes
 from tq.raft.transport.tls_socket import TlsSocket
 
 Address = tuple[str, int]
@@ -58,15 +60,15 @@ class SocketStream:
         ``early_data`` is data that arrived together with the end of the TLS handshake. The first read returns it.
         """
         self._socket = sock
-        self._channel = tls or sock
+        self._send = (tls or sock).send
+        self._recv = tls.recv if tls else partial(read_bytes, sock.recv_into)
         self._early_data = early_data
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
         """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
-            # ``_channel`` is the TLS wrapper if the connection is encrypted, and otherwise the socket itself.
-            return self._channel.send(data)
+            return self._send(data)
         except (BlockingIOError, InterruptedError):
             return 0
 
@@ -93,7 +95,7 @@ class SocketStream:
         while True:
             await trio.lowlevel.wait_readable(self._socket)
             try:
-                return self._channel.recv(limits.SOCKET_READ_BYTES)
+                return self._recv(limits.SOCKET_READ_BYTES)
             except (BlockingIOError, InterruptedError):
                 continue
 

@@ -23,6 +23,7 @@ from typing import Final
 import trio
 
 from tq import limits
+from tq.raft.transport.read_buffer import read_bytes
 
 RECORD_BYTES: Final = 16 * limits.KIB
 """The maximum size of a TLS record's contents."""
@@ -147,7 +148,7 @@ class TlsSocket:
         try:
             # Continue while there is ciphertext to decrypt, or plaintext that OpenSSL has not returned yet.
             while self._incoming.pending or self._tls.pending():
-                parts.append(self._tls.read(RECORD_BYTES))
+                parts.append(read_bytes(self._decrypt_into, RECORD_BYTES))
                 if not parts[-1]:
                     is_eof = True
                     break
@@ -160,6 +161,9 @@ class TlsSocket:
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
             is_eof = True
         return b"".join(parts), is_eof
+
+    def _decrypt_into(self, buffer: memoryview) -> int:
+        return self._tls.read(len(buffer), buffer)  # type: ignore[return-value]  # The stubs lack this form.
 
     def send(self, data: bytes | memoryview) -> int:
         """Encrypt and send as much of ``data`` as possible, and return the number of plaintext bytes sent.
@@ -205,7 +209,7 @@ class TlsSocket:
 
     def _read_ciphertext(self, size: int) -> None:
         """Move bytes from the socket into OpenSSL's input buffer."""
-        data = self._socket.recv(min(size, CHUNK_BYTES))
+        data = read_bytes(self._socket.recv_into, min(size, CHUNK_BYTES))
         if data:
             self.has_received = True
             self._incoming.write(data)
