@@ -183,7 +183,8 @@ def run(
         {"TERM": term} if colour else {"TERM": term, "NO_COLOR": "1"},
         shell or _fail_on_shell,
     )
-    return CliRunner().invoke(APP, list(args), input=text or None, obj=env, catch_exceptions=False)
+    runner = CliRunner(env={"TQ_BROKERS": None})  # The developer's own cluster must not replace the configured one.
+    return runner.invoke(APP, list(args), input=text or None, obj=env, catch_exceptions=False)
 
 
 def _fail_on_sleep(seconds: float) -> None:
