@@ -55,6 +55,9 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         is_scalar = isinstance(original, (str, int, float)) and not isinstance(original, enum.Enum)
         if is_scalar and isinstance(restored, (str, int, float)) and original == restored:
             return None
+        # freezegun replaces `date` and `datetime` with classes that are interchangeable with the real ones.
+        if isinstance(restored, datetime.date) and isinstance(original, type(restored)) and isinstance(restored, cls):
+            return None if original.isoformat() == restored.isoformat() else _describe_change(original, restored)
         return _describe_class_change(cls, restored.__class__)
     if is_model(cls):  # A Pydantic model is compared by its fields and private attributes.
         return find_difference(model_contents(original), model_contents(restored))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections import OrderedDict
+from datetime import UTC, date, datetime
 from typing import Any
 
 import attrs
@@ -78,3 +79,20 @@ def test_difference_is_reported_with_its_location(sent: Any, back: Any, location
     assert fault is not None
     assert fault.location == location
     assert expected_text in fault.reason
+
+
+@pytest.mark.parametrize("real", [date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC)])
+def test_date_of_a_frozen_clock_equals_the_real_one(real: date) -> None:
+    class Interchangeable(type):
+        """A metaclass that accepts real instances, as freezegun's does."""
+
+        def __instancecheck__(cls, instance: object) -> bool:
+            return isinstance(instance, type(real))
+
+    frozen_class: Any = Interchangeable("Frozen", (type(real),), {})
+    subclass: Any = type("Subclass", (type(real),), {})
+    frozen = frozen_class.fromisoformat(real.isoformat())
+    assert find_difference(frozen, real) is None
+    assert find_difference(real, frozen) is None
+    assert find_difference(frozen, real.replace(day=3)) is not None
+    assert find_difference(subclass.fromisoformat(real.isoformat()), real) is not None
