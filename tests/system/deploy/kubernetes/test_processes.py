@@ -14,10 +14,12 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from tests.system.deploy.kubernetes.installation import UPGRADE, Installation
+from tests.support import corruption
+from tests.system.deploy.kubernetes.installation import UPGRADE, WAIT_SECONDS_MAX, Installation
 from tests.system.deploy.kubernetes.manifests import render
 from tests.system.deploy.kubernetes.sources import documented
 from tq import Client
+from tq.observability.node_diagnostics import find_corrupt_nodes
 
 pytestmark = pytest.mark.timeout(1_800)
 
@@ -139,6 +141,64 @@ def test_readiness_needs_a_quorum_and_all_pods_can_restart_at_once(real: Install
     real.run("helm install tq deploy/helm/tq --values values.yaml")
     real.wait_for_brokers(IMAGE)
     assert queues_with_tasks(real) == {"kept"}
+
+
+def corrupt_and_crash(cluster: Installation, name: str, payload: bytes) -> None:
+    """Store a task, corrupt its payload on one pod's volume, and make that broker exit by reading it."""
+    pod = cluster.kubelet.pods[name]
+    queue = payload.hex()  # No other task is in this queue.
+    volume = cluster.folder / cluster.get(f"persistentvolumeclaims/data-{name}")["metadata"]["uid"]
+
+    def run() -> None:
+        with connect(cluster) as client:
+            client.submit("pay", payload, queue=queue)
+            index = client.last_index
+            cluster.eventually(
+                "the task is checkpointed",
+                lambda: all((node.get("checkpointed") or 0) >= index for node in client.cluster_status()["nodes"]),
+            )
+            pod.process.stop()
+            corruption.flip(volume / "data", payload)
+            pod.process.start()
+            cluster.run("kubectl exec tq-0 -- tq cluster wait-ready")
+            client.transfer_leadership(f"{name}.tq")
+            assert client.register_worker(["pay"], queues=[queue]).claim(1, 30)[0].payload == payload
+
+    cluster.plane.host.call(run)
+    assert pod.process.wait(WAIT_SECONDS_MAX) != 0
+
+
+def test_corrupt_broker_is_repaired_on_its_volume_and_on_a_new_one(real: Installation) -> None:
+    def corrupt_nodes() -> list[str]:
+        status = real.attempt("kubectl exec tq-0 -- tq cluster-status --output=json").stdout
+        return list(find_corrupt_nodes(json.loads(status)))
+
+    def repair(payload: bytes) -> None:
+        real.follow("Repairing a corrupt broker", 0)
+        real.wait_for_brokers(IMAGE)
+        assert (corrupt_nodes(), voters(real)) == ([], 3)
+        real.run("kubectl exec tq-2 -- tq backup - --brokers tq-2.tq:7379 > tq.backup")
+        assert payload in (real.folder / "tq.backup").read_bytes()
+        assert corrupt_nodes() == []  # The backup has verified every row.
+
+    real.follow("Installation")
+    add_workers(real)
+    pod = real.kubelet.pods["tq-2"]
+    with load(real):
+        corrupt_and_crash(real, "tq-2", b"first payment")
+        pod.process.start()  # The stand-in kubelet does not restart containers.
+        real.eventually("the node is reported", lambda: corrupt_nodes() == ["tq-2.tq"])
+        real.eventually("the pod is not ready", lambda: list(real.images(ready=False)) == ["tq-2"])
+        assert pod.status_of("metrics", "/health/live") == 200
+        repair(b"first payment")
+        real.run("kubectl exec tq-2 -- test -f /var/lib/tq/data/lost-1/store/data.mdb")
+        assert real.kubelet.deleted == []
+
+        corrupt_and_crash(real, "tq-2", b"second payment")
+        real.follow("Repairing a corrupt broker", 1)
+        real.eventually("a new pod is running", lambda: real.kubelet.pods.get("tq-2", pod) is not pod)
+        repair(b"second payment")
+        real.run("kubectl exec tq-2 -- test ! -e /var/lib/tq/data/lost-1/store/data.mdb")
 
 
 def test_scheduled_backups_are_rotated_and_restored(real: Installation) -> None:
