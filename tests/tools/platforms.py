@@ -31,6 +31,8 @@ UNIX_ONLY = [
 
 WHEEL_PLATFORMS = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"]
 PURE_PYTHON_SOURCE_PACKAGE = "pysyncobj"
+DOCUMENTED_MISSING_WHEELS = {"3.15": ["lmdb"]}
+"""The packages that need a compiler, by Python version. Keep docs/start/platforms.md in agreement."""
 
 
 def runs_on(platform: str, path: str) -> bool:
@@ -54,6 +56,7 @@ def find_missing_wheel(platform: str, python: str) -> str | None:
     command = [
         sys.executable, "-m", "uv", "pip", "compile", "--quiet", "pyproject.toml", "--python-platform", platform,
         "--python-version", python, "--only-binary", ":all:", "--no-binary", PURE_PYTHON_SOURCE_PACKAGE,
+        *(f"--no-binary={package}" for package in DOCUMENTED_MISSING_WHEELS.get(python, [])),
     ]  # fmt: skip
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return result.stderr if result.returncode else None
