@@ -1,6 +1,7 @@
-"""Reports the tasks that a SQLAlchemy session discards because it is closed without a commit.
+"""Reports the tasks that a SQLAlchemy session discards because they follow the last commit in an ``outbox()`` block.
 
-The end of an ``outbox()`` block cannot show this, because the commit often follows the block.
+The end of the block cannot show this, because another commit may follow. A block without a commit is not reported,
+because closing the session is also the usual way to roll back a failed request.
 """
 
 from __future__ import annotations
@@ -16,26 +17,39 @@ log: Final = logging.getLogger("tq.client.outbox")
 _WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
 
 
-def expect_commit(session: Any, result: Any, task_id: str) -> None:
-    """Log a warning if ``session`` neither commits nor rolls back the insert that has returned ``result``."""
-    from sqlalchemy.engine import Connection
-
-    session, connection = getattr(session, "sync_session", session), getattr(result, "connection", None)
-    if not is_instance(session, "sqlalchemy.orm.Session"):
-        return  # A `Connection` emits the same event for `close()` as for an intended rollback.
-    # A mock or a subclass can return any result, and may already have committed.
-    if isinstance(connection, Connection) and connection.in_transaction() and not _is_autocommit(connection):
+def watch_block(connection: Any) -> None:
+    """Start watching for a commit in a new block. A connection that is not a SQLAlchemy session is ignored."""
+    if (session := _find_session(connection)) is not None:
         if session not in _WATCHES:
             _WATCHES[session] = _Watch(session)
+        _WATCHES[session].has_block_committed = False
+
+
+def expect_commit(session: Any, result: Any, task_id: str) -> None:
+    """Log a warning if the insert that has returned ``result`` follows a commit, and ``session`` then discards it."""
+    from sqlalchemy.engine import Connection
+
+    session, connection = _find_session(session), getattr(result, "connection", None)
+    if session not in _WATCHES or not _WATCHES[session].has_block_committed:
+        return
+    # A mock or a subclass can return any result, and may already have committed.
+    if isinstance(connection, Connection) and connection.in_transaction() and not _is_autocommit(connection):
         # A strong reference could keep an abandoned session alive through the connection's listeners.
         _WATCHES[session].uncommitted = ref(connection), task_id
 
 
-def expect_rollback(session: Any) -> None:
-    """Let ``session`` discard its tasks without a warning. Any other kind of connection is ignored."""
-    session = getattr(session, "sync_session", session)
-    if is_instance(session, "sqlalchemy.orm.Session") and session in _WATCHES:
+def expect_rollback(connection: Any) -> None:
+    """Let a session discard its tasks without a warning. Any other kind of connection is ignored."""
+    if (session := _find_session(connection)) in _WATCHES:
         _WATCHES[session].uncommitted = None
+
+
+def _find_session(connection: Any) -> Any:
+    """Return the ``Session`` behind ``connection``, or None. Mocks and proxies are ignored."""
+    if is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
+        connection = connection() if connection.registry.has() else None
+    session = getattr(connection, "sync_session", connection)
+    return session if is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__ else None
 
 
 class _Watch:
@@ -44,6 +58,7 @@ class _Watch:
     def __init__(self, session: Any) -> None:
         from sqlalchemy import event
 
+        self.has_block_committed = False
         self.uncommitted: tuple[ref[Any], str] | None = None  # The connection and the task ID of the latest write.
         event.listen(session, "after_commit", self._on_commit)
         event.listen(session, "after_rollback", expect_rollback)
@@ -51,7 +66,7 @@ class _Watch:
 
     def _on_commit(self, session: Any) -> None:
         if not session.in_nested_transaction():
-            self.uncommitted = None
+            self.uncommitted, self.has_block_committed = None, True
 
     def _on_end(self, _session: Any, transaction: Any) -> None:
         if self.uncommitted is None or transaction.parent is not None:

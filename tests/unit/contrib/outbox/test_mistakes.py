@@ -7,7 +7,7 @@ from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from tq import App
 from tq.contrib.outbox import create_tables, outbox
@@ -52,23 +52,43 @@ def test_committed_submissions_are_not_reported(engine, caplog):
     with Session(engine) as session, session.begin(), outbox(session):
         ship.submit()
     with engine.begin() as connection, Session(connection) as session, outbox(session):
+        session.commit()
         ship.submit()
     with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, outbox(session):
+        session.commit()
         ship.submit()
     assert (count_rows(engine), list_warnings(caplog)) == (3, [])
 
 
 def test_rollbacks_and_exceptions_are_not_reported(engine, caplog):
     with Session(engine) as session, outbox(session):
+        session.commit()
         ship.submit()
         session.rollback()
     with Session(engine) as session, suppress(OSError), outbox(session):
+        session.commit()
         ship.submit()
         raise OSError
     with suppress(OSError), Session(engine) as session:
         with outbox(session):
+            session.commit()
             ship.submit()
         raise OSError
+    assert (count_rows(engine), list_warnings(caplog)) == (0, [])
+
+
+def test_teardown_after_a_failed_request_is_not_reported(engine, caplog):
+    session = scoped_session(sessionmaker(engine))
+    with suppress(OSError), outbox(session):
+        session.commit()
+        ship.submit()
+        raise OSError
+    session.close()
+    with suppress(OSError):
+        with outbox(session):
+            ship.submit()
+        raise OSError
+    session.remove()
     assert (count_rows(engine), list_warnings(caplog)) == (0, [])
 
 
