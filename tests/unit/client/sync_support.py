@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
-from unittest import mock
+
+import pytest
 
 from tq import TaskSpec
 from tq.client.io import sync_driver
@@ -41,7 +42,8 @@ def time_out_when(condition: Callable[[], bool], clock: VirtualClock | None = No
                 clock.advance_ms(round(timeout * 1000))
             return False
 
-    with mock.patch.object(sync_driver, "_new_waiter", Waiter):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sync_driver, "_new_waiter", Waiter)
         yield
 
 
