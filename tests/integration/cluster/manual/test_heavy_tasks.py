@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.cluster.pages import blocks, follow
 from tests.integration.cluster.processes import ROOT, eventually
-from tq import Client
+from tq import Client, Retry
 
 PAGE = ROOT / "docs" / "guides" / "heavy-tasks.md"
 WAIT_S = 90
@@ -19,6 +19,16 @@ def train_batch(number):
         print(number, file=file)
     while number == 2 and not current().draining:
         current().wait_cancelled(0.01)
+"""
+PROGRAM_TASK = """
+import tempfile, tq
+
+app = tq.App()
+
+@app.task(executor="process")
+def shell(script: str) -> None:
+    with tempfile.TemporaryDirectory(prefix="scratch-", dir="."):
+        run("sh", "-c", script)
 """
 MEETING_TASK = """
 import glob, tq
@@ -74,6 +84,21 @@ def test_training_continues_after_a_shutdown(sandbox, recipes):
     recipes.start("training", addition=RECORDED_BATCH)
     recipes.result(id)
     assert (batches.read_text().split(), recipes.client.get(id).attempt) == (list("01234"), 1)
+
+
+def test_task_cleans_up_however_its_program_ends(sandbox, recipes):
+    worker = recipes.start("programs", addition=PROGRAM_TASK)
+    recipes.result(recipes.submit("programs.shell", script="true"))
+    failing = recipes.client.submit(
+        "programs.shell", b'{"script": "echo corrupt >&2; exit 3"}', retry=Retry(max_attempts=1)
+    ).id
+    assert "corrupt" in recipes.client.wait(failing, WAIT_S).error[1]
+    id = recipes.submit("programs.shell", script="touch started; exec sleep 600")
+    eventually("the program has started", (sandbox.folder / "started").exists, worker, WAIT_S)
+    [scratch] = sandbox.folder.glob("scratch-*")
+    recipes.client.cancel(id)
+    assert recipes.client.wait(id, WAIT_S).state == "cancelled"
+    assert not scratch.exists()
 
 
 def test_each_process_keeps_its_own_gpu(recipes):
