@@ -569,7 +569,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     elif node.get("clock") == "warn":
         report("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
     if (raft := node.get("raft")) and raft.get("election_is_short") and not cluster.is_single_node:
-        text = 'its disk is too slow for the election timeout. Use profile = "default" or a faster disk'
+        text = 'its disk is too slow for the election timeout. Use a faster disk, and avoid profile = "fast"'
         report("slow_disk", "today", text)
     for warning in node.get("warnings") or []:
         report("warning", "today", warning)
