@@ -113,3 +113,5 @@ HOME_QUEUES_FORMAT: Final = 8
 """A stopped version keeps its limits until other code serves one of the queues that it served."""
 DECLARATION_EVICTION_FORMAT: Final = 8
 """Unused hooks and retired limits are deleted when new ones would not fit otherwise."""
+GENERATED_FRAMES_FORMAT: Final = 8
+"""An error's location skips the frames of code that a library has generated."""

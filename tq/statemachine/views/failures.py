@@ -26,7 +26,7 @@ from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
-from tq.statemachine.log_formats import END_ERRORS_FORMAT
+from tq.statemachine.log_formats import END_ERRORS_FORMAT, FORMAT, GENERATED_FRAMES_FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
@@ -48,18 +48,21 @@ STEP_MS: Final = 300_000
 
 _FRAME: Final = re.compile(r'File "([^"\n]+)", line \d+, in ([^\n]+)')
 _LIBRARY_PATH: Final = re.compile(r"site-packages|dist-packages|[/\\]lib[/\\]python3|^<frozen|[/\\]Lib[/\\]")
+_GENERATED_PATHS: Final = ("<string>", "<attrs generated", "<sqlalchemy generated")
 _SLASHES: Final = re.compile(r"[/\\]")
 
 
-def error_location(traceback: str) -> str:
+def error_location(traceback: str, state_format: int = FORMAT) -> str:
     """Return where in the application's code an error was raised, such as ``shop/mail.py:send``.
 
     That is the traceback's innermost frame outside the standard library and installed packages. The result is an empty
-    string if there is no such frame.
+    string if there is no such frame. Bulk operations filter by it, so every node must compute the same result.
     """
     frames = [(path, name) for path, name in _FRAME.findall(traceback) if _LIBRARY_PATH.search(path) is None]
     if not frames:
         return ""
+    if state_format >= GENERATED_FRAMES_FORMAT:
+        frames = [(path, name) for path, name in frames if not path.startswith(_GENERATED_PATHS)] or frames
     path, name = frames[-1]
     return f"{'/'.join(_SLASHES.split(path)[-2:])}:{name}"
 
@@ -124,7 +127,7 @@ class Failure:
     """One task's failure. ``kind`` is ``(queue, type, error class, location)``.
 
     ``first_ms`` and ``at_ms`` are the first and the last time that the task failed in this way. ``may_change`` means
-    that the record must not be reused, because a dead task with steps can still be compensated.
+    that the record must not be reused, because a compensation or a newer log format can still change it.
     """
 
     kind: tuple[str, str, str, str]
@@ -205,25 +208,26 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     raw = txn.get(Table.TASKS, id)
     if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
         return None
-    task = t.unpack(id, raw)
+    task, state_format = t.unpack(id, raw), format_version.load(txn)
     row = find_last_error(txn, task)
     if row is not None:
         at_ms = row[history.ROW_ENDED_MS]
         error = stored_text.render_attempt_error(row[history.ROW_ERROR], task.timeout_ms, stored_text.hide_all)
     # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead, provided
     # that the cluster's log format is new enough for error filters to match such a reason.
-    elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
+    elif task.state is State.DEAD and state_format >= END_ERRORS_FORMAT:
         at_ms, error = task.ended_ms, t.final_state_error(task)
     else:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
     error_type, message, traceback = error
-    place = error_location(traceback)
+    place = error_location(traceback, state_format)
     kind = (queue, type_, error_type, place)  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
     # The steps of a dead task may be compensated (`is_undone`) later. Its failure would then change, so the next search
     # must read it again.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
+    may_change |= state_format < GENERATED_FRAMES_FORMAT and place.startswith(_GENERATED_PATHS)
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
@@ -239,7 +243,7 @@ def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: s
         bytes_searched += size
         if row[history.ROW_ERROR] is not None:
             other_type, _message, traceback = row[history.ROW_ERROR]
-            if other_type == error_type and error_location(traceback) == place:
+            if other_type == error_type and error_location(traceback, format_version.load(txn)) == place:
                 return row[history.ROW_ENDED_MS], bytes_searched
     return None, bytes_searched
 

@@ -251,8 +251,9 @@ class Matcher:
             self._worker = read_worker_name(txn, self._session)
         self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
+        self._state_format = format_version.load(txn)
         # In newer state formats, a task that failed without a handler error still matches errors such as WorkerLost.
-        self._derives_errors_from_state = format_version.load(txn) >= END_ERRORS_FORMAT
+        self._derives_errors_from_state = self._state_format >= END_ERRORS_FORMAT
         self._needs_more_than_header = (
             self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
         )
@@ -365,7 +366,7 @@ class Matcher:
     def _matches_error(self, error: list[str]) -> bool:
         """Return whether an error, ``[class, message, traceback]``, has the class and code location in the filter."""
         kind, _message, traceback = error
-        if self._location is not None and error_location(traceback) != self._location:
+        if self._location is not None and error_location(traceback, self._state_format) != self._location:
             return False
         # The filter may omit the class's module. ``_error_suffix`` is the filter's class name with a leading dot.
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
