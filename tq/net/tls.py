@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tq.errors import ConfigError
 from tq.model import verify_codes
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     _SocketBase = ssl.SSLSocket
 else:
     _SocketBase = object
+
+T = TypeVar("T")
 
 UNTRUSTED_CA: Final = (
     "is not signed by a trusted CA. Specify the cluster's CA certificate with ca_file=, TQ_CA_FILE or --ca-file"
@@ -50,21 +53,10 @@ class TlsSocket(_SocketBase):
     """A mixin that makes an SSL socket raise BlockingIOError when it would block, like a plain socket."""
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
-        """Receive like a plain non-blocking socket, which raises BlockingIOError if no data is available yet.
+        return _receive(super().recv, buflen, flags)
 
-        The TLS alert that a broker sends on its cluster-internal port becomes a ConnectionError that explains the
-        mistake.
-        """
-        try:
-            return super().recv(buflen, flags)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            raise BlockingIOError from None
-        except ssl.SSLError as error:
-            if error.reason != PEER_PORT_ALERT:
-                raise
-            raise ConnectionError(
-                "this port is for connections between brokers. Connect to the broker's node.listen address instead"
-            ) from None
+    def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:
+        return _receive(super().recv_into, buffer, nbytes, flags)
 
     def send(self, data: Any, flags: int = 0, *args: Any, **kwargs: Any) -> int:
         """Send like a plain non-blocking socket, which raises BlockingIOError if it cannot accept data yet."""
@@ -72,6 +64,23 @@ class TlsSocket(_SocketBase):
             return super().send(data, flags, *args, **kwargs)  # gevent adds a timeout.
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
+
+
+def _receive(method: Callable[..., T], *arguments: object) -> T:
+    """Receive like a plain non-blocking socket, which raises BlockingIOError if no data is available yet.
+
+    The TLS alert that a broker sends on its cluster-internal port becomes a ConnectionError that explains the mistake.
+    """
+    try:
+        return method(*arguments)
+    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        raise BlockingIOError from None
+    except ssl.SSLError as error:
+        if error.reason != PEER_PORT_ALERT:
+            raise
+        raise ConnectionError(
+            "this port is for connections between brokers. Connect to the broker's node.listen address instead"
+        ) from None
 
 
 @cache

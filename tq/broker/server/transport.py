@@ -11,8 +11,8 @@ from typing import Final
 import trio
 
 from tq.broker.server.turn_limiter import TurnLimiter
-from tq.raft.transport.read_buffer import read_bytes
 from tq.raft.transport.tls_socket import TlsSocket
+from tq.util.read_buffer import read_bytes
 
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of every TLS connection. No plaintext tq connection starts with it."""

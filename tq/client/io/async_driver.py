@@ -53,6 +53,7 @@ from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
+from tq.util.read_buffer import read_bytes
 
 BATCH_CALLERS_MIN = 4  # With fewer callers woken together, one system call each is just as cheap.
 
@@ -351,7 +352,7 @@ class AsyncDriver(AsyncRunner):
         while True:
             await anyio.wait_readable(sock)
             try:
-                data = sock.recv(READ_BYTES)
+                data = read_bytes(sock.recv_into, READ_BYTES)
             except BlockingIOError:
                 continue
             except OSError as error:

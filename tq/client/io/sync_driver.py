@@ -54,6 +54,7 @@ from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
+from tq.util.read_buffer import read_bytes
 
 CALLER_POLL_MS = 1_000
 FAST_PATH_COOLDOWN_MS = 100  # The fast path stays off for this long after a call could not finish on it.
@@ -596,7 +597,7 @@ class SyncDriver(Runner):
         sock = self._stream.socket
         assert sock is not None
         try:
-            data = sock.recv(READ_BYTES)
+            data = read_bytes(sock.recv_into, READ_BYTES)
         except BlockingIOError:
             return
         except OSError as error:

@@ -16,8 +16,8 @@ import trio
 
 from tq import limits, portability
 from tq.model import verify_codes
-from tq.raft.transport.read_buffer import read_bytes
 from tq.raft.transport.tls_socket import TlsSocket
+from tq.util.read_buffer import read_bytes
 
 Address = tuple[str, int]
 

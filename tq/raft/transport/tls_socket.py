@@ -23,7 +23,7 @@ from typing import Final
 import trio
 
 from tq import limits
-from tq.raft.transport.read_buffer import read_bytes
+from tq.util.read_buffer import read_bytes
 
 RECORD_BYTES: Final = 16 * limits.KIB
 """The maximum size of a TLS record's contents."""

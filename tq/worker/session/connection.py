@@ -28,6 +28,7 @@ from tq.protocol.peer import (
     expect_hello_reply,
     receive_messages,
 )
+from tq.util.read_buffer import read_bytes
 from tq.worker.process_state import forks
 
 HANDSHAKE_TIMEOUT_S: Final = HELLO_REPLY_TIMEOUT_MS / 1000
@@ -98,7 +99,7 @@ class Connection:
         while not messages:
             await trio.lowlevel.wait_readable(self._socket)
             try:
-                data = self._socket.recv(limits.SOCKET_READ_BYTES)
+                data = read_bytes(self._socket.recv_into, limits.SOCKET_READ_BYTES)
             except BlockingIOError:
                 continue
             except OSError as error:

@@ -1,8 +1,10 @@
-"""Reads through a reusable buffer, so that a broker's heap does not fragment.
+"""Reads through a reusable buffer, so that the heap of a long-lived process does not fragment.
 
 ``socket.recv`` allocates the requested size, and then shrinks the block to the few bytes that arrived. glibc reuses
 that small block for long-lived objects, so the free space behind it stays too small for the next read, and the heap
 grows instead.
+
+Each thread has its own buffer. Code that a signal handler can reenter, such as the client's fast path, must not use it.
 """
 
 from __future__ import annotations

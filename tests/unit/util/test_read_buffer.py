@@ -9,7 +9,7 @@ import pytest
 
 from tq import limits
 from tq.broker.server.transport import SocketTransport
-from tq.raft.transport.read_buffer import read_bytes
+from tq.util.read_buffer import read_bytes
 
 
 @pytest.fixture
