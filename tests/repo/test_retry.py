@@ -1,5 +1,10 @@
 """CI retries only a few tests of real processes, and lists them."""
 
+import json
+import os
+import subprocess
+import sys
+
 import pytest
 
 from tests.tools import retry
@@ -20,3 +25,17 @@ def test_third_retry_fails_even_in_a_later_stage(tmp_path, monkeypatch, capsys):
     with pytest.raises(SystemExit, match="3 tests"):
         retry.record(REAL[2:])
     assert capsys.readouterr().out.split()[-3:] == REAL
+
+
+def test_configured_options_do_not_count_as_retried_tests(tmp_path):
+    files = {
+        "pytest.ini": "[pytest]\naddopts = -q -ra",
+        REAL[0].partition("::")[0]: "def test_a(): pass",
+        retry.LAST_FAILED: json.dumps({REAL[0]: True}),
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    environ = {"TQ_RETRIED_TESTS": "retried", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run([sys.executable, "-P", retry.__file__], cwd=tmp_path, env=os.environ | environ, check=True)
+    assert (tmp_path / "retried").read_text().split() == REAL[:1]

@@ -55,7 +55,7 @@ def main() -> None:
     failed = read_failed(Path())
     if reason := refusal(failed):
         sys.exit(f"not retrying, because {reason}")
-    if status := pytest.main(failed):
+    if status := pytest.main([*failed]):  # pytest inserts the configured options into this list.
         sys.exit(status)
     record(failed)
 
