@@ -118,6 +118,11 @@ def test_each_order_has_one_idempotency_key_despite_kills(
             """Return whether all tasks have finished, except keyed promises that were never completed."""
             return all(task.state in final_states or task.type == "delivered" for task in client.list_all())
 
+        def is_refunded() -> bool:
+            return len({key for (key,) in services.calls_to("refund")}) >= len(REFUNDED_KINDS) * ORDERS_PER_KIND
+
+        # After a crashed attempt, a refund can be submitted up to one lease after its order has finished.
+        eventually("the failed orders are refunded", is_refunded, first, END_SECONDS_MAX)
         eventually("all tasks finish", is_finished, first, END_SECONDS_MAX)
 
         charges = services.calls_to("charge")
