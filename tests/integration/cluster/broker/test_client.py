@@ -11,13 +11,21 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.integration.cluster.processes import Broker
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox
 from tq import Client, TaskSpec
 from tq.client.specs import Retry
 from tq.errors import QueueFull
 
 RESTART_TIMEOUT_S = 120.0
 """A timeout that is longer than a broker restart on a busy machine."""
+
+
+@pytest.fixture(scope="module")
+def shared_broker(shared_sandbox: Sandbox) -> Broker:
+    """A broker with the default leases, because these tests' sessions send no periodic heartbeats."""
+    broker = shared_sandbox.broker({"limits": SHORT_LEASES["limits"]})
+    broker.start_ready()
+    return broker
 
 
 def kill_and_start(broker: Broker) -> None:
