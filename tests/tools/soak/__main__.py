@@ -74,6 +74,8 @@ class Installation:
         name = f"release-{number}"
         worker = self._start(name, "tq", "worker", f"{__package__}.release")
         with Client(self._addresses, timeout=TIMEOUT_S) as client:
+            # The previous release's hook can be submitted after its worker has exited, and no other worker runs it.
+            client.cancel_where(queue=f"release-{number - 1}")
             for type_ in (name, "lasting"):
                 try:
                     client.wait(client.submit(type_, queue=type_).id, timeout=TIMEOUT_S)
@@ -82,7 +84,6 @@ class Installation:
             if number % 3:
                 worker.stop(TIMEOUT_S)
             worker.kill_group()
-            client.cancel_where(queue=name)  # The hook may not have run, and its queue has no other worker.
         self._sandbox.processes.remove(worker)
 
     def measure(self) -> Sample:
