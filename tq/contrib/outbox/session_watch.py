@@ -19,10 +19,11 @@ _WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
 
 def watch_block(connection: Any) -> None:
     """Start watching for a commit in a new block. A connection that is not a SQLAlchemy session is ignored."""
-    if (session := _find_session(connection)) is not None:
-        if session not in _WATCHES:
-            _WATCHES[session] = _Watch(session)
+    session = _find_session(connection)
+    if session in _WATCHES:
         _WATCHES[session].has_block_committed = False
+    elif session is not None and not _has_listeners(session):
+        _WATCHES[session] = _Watch(session)
 
 
 def expect_commit(session: Any, result: Any, task_id: str) -> None:
@@ -50,6 +51,12 @@ def _find_session(connection: Any) -> Any:
         connection = connection() if connection.registry.has() else None
     session = getattr(connection, "sync_session", connection)
     return session if is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__ else None
+
+
+def _has_listeners(session: Any) -> bool:
+    """Return whether the application may be handling one of the watch's events, to which a listener cannot be added."""
+    events = session.dispatch
+    return bool(events.after_commit or events.after_rollback or events.after_transaction_end)
 
 
 class _Watch:

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -90,6 +90,21 @@ def test_teardown_after_a_failed_request_is_not_reported(engine, caplog):
         raise OSError
     session.remove()
     assert (count_rows(engine), list_warnings(caplog)) == (0, [])
+
+
+def test_session_listener_can_open_the_first_block(engine):
+    pending = [ship, ship]
+
+    def submit_pending(session, _transaction):
+        with outbox(session):
+            while pending:
+                pending.pop().submit()
+                session.commit()
+
+    with Session(engine) as session:
+        event.listen(session, "after_transaction_end", submit_pending)
+        session.commit()
+    assert count_rows(engine) == 2
 
 
 @pytest.mark.parametrize(("is_async", "rows", "warnings"), [(False, 0, 1), (True, 1, 0)])
