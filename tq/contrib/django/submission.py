@@ -39,11 +39,7 @@ log: Final = logging.getLogger("tq.contrib.django")
 
 
 class Submission:
-    """One serialized call of a task.
-
-    Attributes:
-        id: The ID that the task gets, unless it turns out to be a duplicate.
-    """
+    """One serialized call of a task."""
 
     def __init__(self, task: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         spec, context = task.spec(*args, **kwargs), context_outside_step()
@@ -53,14 +49,20 @@ class Submission:
         self._is_replay = step_log is not None and step_log.is_rerun
         self._parent: Context | None = None
         parent = context if getattr(task.app, "deduplicates_replays", False) else None  # Only a backend's app has it.
+        self._id: str | None = None
         if spec.id is not None:
-            self.id = to_text(to_bytes("id", spec.id))
+            self._id = to_text(to_bytes("id", spec.id))
         elif parent is not None and (id := _derive_id(parent, TaskCall(task.definition, args, kwargs), spec.payload)):
-            self._parent, self.id = parent, id
-        else:
-            self.id = str(uuid.UUID(int=0)) if self._is_dry_run else task.app.client.new_ids(1)[0]
-        self._may_repeat = self._is_replay and spec.id is None
-        self._spec = attrs.evolve(spec, id=self.id)
+            self._parent, self._id, spec = parent, id, attrs.evolve(spec, id=id)
+        self._may_repeat = self._is_replay and self._id is None
+        self._spec = spec
+
+    def assign_id(self) -> str:
+        """Choose the task's ID before ``send``, and return it. A duplicate keeps the existing task's ID instead."""
+        if self._id is None:
+            self._id = str(uuid.UUID(int=0)) if self._is_dry_run else self._app.client.new_ids(1)[0]
+            self._spec = attrs.evolve(self._spec, id=self._id)
+        return self._id
 
     def send(self) -> Submitted | None:
         """Submit the task. Return None instead if the caller is only replaying its code."""
@@ -71,7 +73,7 @@ class Submission:
                 return self._send_directly()
             return run_effects(retry_during_outages(self._parent.ensure_step_log(), self._send_as_child))
         except TqError as error:
-            report_unsubmitted(self._spec.type, self.id, error)
+            report_unsubmitted(self._spec.type, self._id, error)
             raise
 
     def _send_directly(self) -> Submitted:
@@ -84,9 +86,9 @@ class Submission:
         # Only a batch names its parent, which makes the broker retain the task for as long as replays can repeat it.
         (submitted,) = yield from as_parent(self._parent, client_call(self._app, Client.submit_many, [self._spec]))
         # A conflict is a repeat too, because a replay can have other headers, another start time or another nonce.
-        if submitted.id == self.id and submitted.outcome in ("duplicate", "conflict"):
+        if submitted.id == self._id and submitted.outcome in ("duplicate", "conflict"):
             if not self._is_replay:
-                log.info("tq: an earlier run has already submitted task %s with the ID %s", self._spec.type, self.id)
+                log.info("tq: an earlier run has already submitted task %s with the ID %s", self._spec.type, self._id)
             return None
         if submitted.error is not None:
             raise submitted.error
@@ -95,14 +97,17 @@ class Submission:
                 "tq: a replay has created task %s with the ID %s. If the call's arguments or its preceding step have "
                 "changed, this task is a duplicate. Make such a call inside a step.",
                 self._spec.type,
-                self.id,
+                self._id,
             )
         return submitted
 
 
-def report_unsubmitted(type: str, id: str, error: TqError) -> None:
+def report_unsubmitted(type: str, id: str | None, error: TqError) -> None:
     """Log which task a failed submission was for. Django's own report names only the view or the commit hook."""
-    log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
+    if id is None:
+        log.error("tq: cannot submit task %s: %s", type, error)
+    else:
+        log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
 
 
 @cache

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -57,6 +58,14 @@ def test_task_is_discarded_on_rollback(broker: MemoryBroker) -> None:
     with pytest.raises(ArithmeticError):
         fail()
     assert submitted(broker) == []
+
+
+def test_client_needs_only_to_submit_the_tasks_own_spec() -> None:
+    """Applications replace the client in their tests, and compare the spec."""
+    specs: list[Any] = []
+    with app.use(SimpleNamespace(submit_spec=specs.append)):
+        on_commit(greet).submit("Ada")
+    assert specs == [greet.spec("Ada")]
 
 
 def test_plain_function_is_rejected(broker: MemoryBroker) -> None:
