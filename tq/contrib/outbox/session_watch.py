@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Hashable
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -46,11 +47,12 @@ def expect_rollback(connection: Any) -> None:
 
 
 def _find_session(connection: Any) -> Any:
-    """Return the ``Session`` behind ``connection``, or None. Mocks and proxies are ignored."""
+    """Return the ``Session`` behind ``connection``, or None. Mocks, proxies and unhashable sessions are ignored."""
     if is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
         connection = connection() if connection.registry.has() else None
     session = getattr(connection, "sync_session", connection)
-    return session if is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__ else None
+    is_session = is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__
+    return session if is_session and isinstance(session, Hashable) else None
 
 
 def _has_listeners(session: Any) -> bool:

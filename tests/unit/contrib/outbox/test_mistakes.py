@@ -107,6 +107,15 @@ def test_session_listener_can_open_the_first_block(engine):
     assert count_rows(engine) == 2
 
 
+def test_unhashable_session_is_accepted(engine):
+    class UnhashableSession(Session):
+        __hash__ = None  # As in a dataclass.
+
+    with UnhashableSession(engine) as session, session.begin(), outbox(session):
+        ship.submit()
+    assert count_rows(engine) == 1
+
+
 @pytest.mark.parametrize(("is_async", "rows", "warnings"), [(False, 0, 1), (True, 1, 0)])
 def test_dependency_that_does_not_cover_its_route_is_reported(engine, caplog, is_async, rows, warnings):
     def begin():
