@@ -10,6 +10,7 @@ import threading
 import pytest
 
 from tests.unit.worker.rig import CoreRig
+from tq.runtime.frames import THREAD_STACKS
 from tq.worker.lifecycle import signals
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 
@@ -69,6 +70,21 @@ def test_exit_timer_uses_the_first_code() -> None:
     timer.arm(0)
     assert codes.get(timeout=20) == 130
     assert codes.empty()
+
+
+def test_exit_timer_ends_a_process_that_can_start_no_more_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = threading.Thread.start
+
+    def start_from_main_thread(thread: threading.Thread) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+        start(thread)
+
+    monkeypatch.setattr(THREAD_STACKS, "result", None)
+    monkeypatch.setattr(threading.Thread, "start", start_from_main_thread)
+    codes: queue.SimpleQueue[int] = queue.SimpleQueue()
+    ExitTimer(0.001, codes.put).arm(1)
+    assert codes.get(timeout=20) == 1
 
 
 def test_disarmed_exit_timer_does_nothing() -> None:
