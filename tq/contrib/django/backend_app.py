@@ -31,6 +31,7 @@ from tq.worker.handlers import Handlers
 T = TypeVar("T")
 
 _APPS: Final[dict[str, DjangoApp]] = {}
+_LATEST_SECONDARY_APPS: Final[dict[str, DjangoApp]] = {}
 log: Final = logging.getLogger("tq.contrib.django")
 
 
@@ -50,15 +51,18 @@ class DjangoApp(App):
     def configure(self, queues: Iterable[str], options: Mapping[str, Any]) -> None:
         """Apply a backend's ``QUEUES`` and ``OPTIONS``. Raises ImproperlyConfigured."""
         self._queues = set(queues)
-        if self.is_configured and options == self._options:
+        if self.has_options(options):
             return
         settings = build_settings(self.alias, options)
         layers = [layer for layer in settings.worker_middleware if type(layer) is not Connections]
         settings.worker_middleware = [Connections(), LateSignals(self), *layers]
         with self._lock:
-            if not self.is_configured or options != self._options:  # Another thread may have been faster.
+            if not self.has_options(options):  # Another thread may have been faster.
                 self._copy_settings(settings)
                 self._options, self.is_configured = options, True
+
+    def has_options(self, options: Mapping[str, Any]) -> bool:
+        return self.is_configured and options == self._options
 
     @property
     def deduplicates_replays(self) -> bool:
@@ -182,6 +186,14 @@ class DjangoApp(App):
 def get_app(alias: str) -> DjangoApp:
     """Return the app of a backend. Django creates a backend for each thread, and all of them share it."""
     return _APPS.get(alias) or _APPS.setdefault(alias, DjangoApp(alias))
+
+
+def get_secondary_app(alias: str, options: Mapping[str, Any]) -> DjangoApp:
+    """Return an app for a backend whose options differ from those of its alias's app."""
+    app = _LATEST_SECONDARY_APPS.get(alias)
+    if app is None or not app.has_options(options):
+        app = _LATEST_SECONDARY_APPS[alias] = DjangoApp(alias)
+    return app
 
 
 def load_app(alias: str) -> DjangoApp:

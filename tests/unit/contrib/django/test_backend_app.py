@@ -457,6 +457,18 @@ def test_backend_that_delegates_to_tq_tries_to_reach_its_broker() -> None:
         remind.enqueue(1)
 
 
+@pytest.mark.parametrize("alias", ["default", "undeclared"])
+def test_backends_with_one_alias_keep_their_own_options(alias):
+    options = [{"task": {"tags": [tag]}} for tag in ("east", "west")]
+    east, west, same = (TqBackend(alias, {"OPTIONS": each}) for each in (*options, options[1]))
+    assert same.app is west.app
+    with memory_broker() as broker:
+        for each in (east.app, west.app, app):
+            broker.use(each)
+        results = [east.enqueue(remind, [1], {}), west.enqueue(remind, [1], {}), remind.enqueue(1)]
+        assert [list(broker.client.get(result.id).tags) for result in results] == [["east"], ["west"], []]
+
+
 # ---- Users' tests ------------------------------------------------------------------------------------
 
 
