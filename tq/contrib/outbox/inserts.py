@@ -58,3 +58,7 @@ def is_instance(value: object, *class_paths: str) -> bool:
     """
     paths = (path.rpartition(".") for path in class_paths)
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
+
+
+def is_scoped_session(connection: object) -> bool:
+    return is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session")

@@ -12,7 +12,7 @@ from collections.abc import Hashable
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
-from tq.contrib.outbox.inserts import is_instance
+from tq.contrib.outbox.inserts import is_instance, is_scoped_session
 
 log: Final = logging.getLogger("tq.client.outbox")
 _WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
@@ -48,7 +48,7 @@ def expect_rollback(connection: Any) -> None:
 
 def _find_session(connection: Any) -> Any:
     """Return the ``Session`` behind ``connection``, or None. Mocks, proxies and unhashable sessions are ignored."""
-    if is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
+    if is_scoped_session(connection):
         connection = connection() if connection.registry.has() else None
     session = getattr(connection, "sync_session", connection)
     is_session = is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__

@@ -130,6 +130,22 @@ def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: M
     assert Relay(f"sqlite:///{path}", app).send() == 2
 
 
+def test_a_decorated_function_writes_to_the_scoped_session_of_its_caller(broker, path):
+    engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+    scoped = scoped_session(sessionmaker(engine))
+
+    @outbox(scoped)
+    def view():
+        ship.submit(1)
+        scoped.commit()
+        scoped.remove()
+
+    asyncio.run(asyncio.to_thread(view))
+    scoped.remove()
+    engine.dispose()
+    assert Relay(f"sqlite:///{path}", app).send() == 1
+
+
 def test_a_misplaced_database_address_is_not_quoted(broker: MemoryBroker) -> None:
     address = "postgresql://shop:Tr0ub4dor@db/shop"
     with pytest.raises(InvalidRequest) as invalid:
