@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.tools.release import ROOT, find_python, run, supported_pythons
 
 UV = (sys.executable, "-m", "uv", "--quiet")
-TEST_TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist", "syrupy", "trustme")
+TEST_TOOLS = ("gevent", "hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist", "syrupy", "trustme")
 TESTS = (
     *(f"tests/unit/{name}" for name in ("auth", "model", "net", "protocol", "runtime", "store", "test_config.py")),
     "tests/unit/cli/commands",
