@@ -31,7 +31,7 @@ from tq.worker.handlers import Handlers
 T = TypeVar("T")
 
 _APPS: Final[dict[str, DjangoApp]] = {}
-_LATEST_SECONDARY_APPS: Final[dict[str, DjangoApp]] = {}
+_LATEST_EXTRA_APPS: Final[dict[str, DjangoApp]] = {}
 log: Final = logging.getLogger("tq.contrib.django")
 
 
@@ -51,18 +51,18 @@ class DjangoApp(App):
     def configure(self, queues: Iterable[str], options: Mapping[str, Any]) -> None:
         """Apply a backend's ``QUEUES`` and ``OPTIONS``. Raises ImproperlyConfigured."""
         self._queues = set(queues)
-        if self.has_options(options):
+        if self.is_configured and options == self._options:
             return
         settings = build_settings(self.alias, options)
         layers = [layer for layer in settings.worker_middleware if type(layer) is not Connections]
         settings.worker_middleware = [Connections(), LateSignals(self), *layers]
         with self._lock:
-            if not self.has_options(options):  # Another thread may have been faster.
+            if not self.is_configured or options != self._options:  # Another thread may have been faster.
                 self._copy_settings(settings)
                 self._options, self.is_configured = options, True
 
-    def has_options(self, options: Mapping[str, Any]) -> bool:
-        return self.is_configured and options == self._options
+    def has_settings(self, queues: Iterable[str], options: Mapping[str, Any]) -> bool:
+        return self.is_configured and (set(queues), options) == (self._queues, self._options)
 
     @property
     def deduplicates_replays(self) -> bool:
@@ -188,11 +188,12 @@ def get_app(alias: str) -> DjangoApp:
     return _APPS.get(alias) or _APPS.setdefault(alias, DjangoApp(alias))
 
 
-def get_secondary_app(alias: str, options: Mapping[str, Any]) -> DjangoApp:
-    """Return an app for a backend whose options differ from those of its alias's app."""
-    app = _LATEST_SECONDARY_APPS.get(alias)
-    if app is None or not app.has_options(options):
-        app = _LATEST_SECONDARY_APPS[alias] = DjangoApp(alias)
+def find_matching_app(alias: str, queues: Iterable[str], options: Mapping[str, Any]) -> DjangoApp:
+    """Return an app for a backend that ``TASKS`` does not declare, which must not reconfigure that of another one."""
+    for app in (_APPS.get(alias), _LATEST_EXTRA_APPS.get(alias)):
+        if app is not None and app.has_settings(queues, options):
+            return app
+    app = _LATEST_EXTRA_APPS[alias] = DjangoApp(alias)
     return app
 
 

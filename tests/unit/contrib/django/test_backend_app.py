@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -467,6 +468,22 @@ def test_backends_with_one_alias_keep_their_own_options(alias):
             broker.use(each)
         results = [east.enqueue(remind, [1], {}), west.enqueue(remind, [1], {}), remind.enqueue(1)]
         assert [list(broker.client.get(result.id).tags) for result in results] == [["east"], ["west"], []]
+
+
+def test_second_backend_does_not_change_the_queues_of_the_declared_one():
+    with override_settings(TASKS={"default": {"BACKEND": "tq.contrib.django.TqBackend", "QUEUES": ["mail"]}}):
+        assert "reports" in TqBackend("default", {"QUEUES": ["reports"]}).app.queues
+        assert "reports" not in app.queues
+
+
+class ComputedOptions(TqBackend):
+    def __init__(self, alias, params):
+        super().__init__(alias, {"OPTIONS": {"task": {"fair_key": lambda: "tenant"}}})
+
+
+def test_subclass_that_computes_its_options_shares_the_app_between_threads():
+    with override_settings(TASKS={"default": {"BACKEND": f"{__name__}.ComputedOptions"}}), ThreadPoolExecutor() as pool:
+        assert pool.submit(remind.get_backend).result().app is app
 
 
 # ---- Users' tests ------------------------------------------------------------------------------------
