@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Hashable
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -51,8 +50,13 @@ def _find_session(connection: Any) -> Any:
     if is_scoped_session(connection):
         connection = connection() if connection.registry.has() else None
     session = getattr(connection, "sync_session", connection)
-    is_session = is_instance(session, "sqlalchemy.orm.Session") and type(session) is session.__class__
-    return session if is_session and isinstance(session, Hashable) else None
+    if not is_instance(session, "sqlalchemy.orm.Session") or type(session) is not session.__class__:
+        return None
+    try:
+        hash(session)
+    except TypeError:
+        return None
+    return session
 
 
 def _has_listeners(session: Any) -> bool:

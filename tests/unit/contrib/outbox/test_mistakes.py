@@ -107,9 +107,10 @@ def test_session_listener_can_open_the_first_block(engine):
     assert count_rows(engine) == 2
 
 
-def test_unhashable_session_is_accepted(engine):
+@pytest.mark.parametrize("method", [None, lambda _session: hash([])])
+def test_unhashable_session_is_accepted(engine, method):
     class UnhashableSession(Session):
-        __hash__ = None  # As in a dataclass.
+        __hash__ = method  # As in a dataclass.
 
     with UnhashableSession(engine) as session, session.begin(), outbox(session):
         ship.submit()

@@ -130,20 +130,19 @@ def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: M
     assert Relay(f"sqlite:///{path}", app).send() == 2
 
 
-def test_a_decorated_function_writes_to_the_scoped_session_of_its_caller(broker, path):
+def test_a_decorator_that_writes_to_the_session_of_another_thread_is_reported(broker, path, caplog):
     engine = sqlalchemy.create_engine(f"sqlite:///{path}")
     scoped = scoped_session(sessionmaker(engine))
-
-    @outbox(scoped)
-    def view():
-        ship.submit(1)
-        scoped.commit()
-        scoped.remove()
-
-    asyncio.run(asyncio.to_thread(view))
+    submit = outbox(scoped)(ship.submit)
+    scoped.remove()
+    submit(1)
+    assert not caplog.records
+    asyncio.run(asyncio.to_thread(submit, 2))
+    assert [(record.name, record.levelname) for record in caplog.records] == [("tq.client.outbox", "WARNING")]
+    scoped.commit()
     scoped.remove()
     engine.dispose()
-    assert Relay(f"sqlite:///{path}", app).send() == 1
+    assert Relay(f"sqlite:///{path}", app).send() == 2
 
 
 def test_a_misplaced_database_address_is_not_quoted(broker: MemoryBroker) -> None:
