@@ -142,6 +142,9 @@ class LmdbStore:
             lmdb_file.check_header_layout(file, path, environment)
             self._environment, self._file = environment, file
             self._page_bytes: int = environment.stat()["psize"]
+            # lmdb interns these keys in each call. Unless they stay alive, that fills Python's table of interned
+            # strings with deleted entries, and the table is reallocated every few hours.
+            self._interned_keys = (*environment.info(), *environment.stat())
             self._databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
             self._begin()
             lmdb_file.check_format(self._txn.get(Table.META, STORE_FORMAT_KEY), path)
