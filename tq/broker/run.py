@@ -13,6 +13,7 @@ import sys
 import traceback
 from contextlib import ExitStack
 from socket import socket
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -32,7 +33,6 @@ from tq.config import Config, read_secret
 from tq.errors import ConfigError, StorageFailed, TqError
 from tq.observability import log_setup
 from tq.raft.log.recovery import has_journal
-from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.statemachine.format_version import UnsupportedFormat
 from tq.system import RealClock, RealDisk, RealRandom
@@ -40,6 +40,13 @@ from tq.system import RealClock, RealDisk, RealRandom
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 LAST_SIGNALS_S = 0.01
 STDERR_DESCRIPTOR = 2
+
+
+class Reset(NamedTuple):
+    """The identity with which a node rejoins. It is kept in memory, because the old identity file may be lost."""
+
+    cluster_id: bytes | None
+    incarnation: bytes
 
 
 def main(config: Config) -> int:
@@ -50,8 +57,8 @@ def main(config: Config) -> int:
     raise_open_file_limit()
     failures: list[Exception] = []
     try:
-        while (incarnation := trio.run(serve, config)) is not None:
-            reset_node(config, incarnation)
+        while (reset := trio.run(serve, config)) is not None:
+            reset_node(config, reset)
     except* (TqError, EntryFailed, UnsupportedFormat) as group:
         failures = list(_flatten_errors(group))
     for signal_number in SIGNALS:
@@ -66,15 +73,12 @@ def main(config: Config) -> int:
     return 1 if failures else 0
 
 
-def reset_node(config: Config, incarnation: bytes) -> None:
-    """Move the node's files aside, so that it can join as ``incarnation``. Raise StorageFailed if the disk fails."""
+def reset_node(config: Config, reset: Reset) -> None:
+    """Move the node's files aside, so that it can rejoin its cluster. Raise StorageFailed if the disk fails."""
     # The node has already run on this directory, so skip the check for a network file system.
     disk = open_disk(config.node.data_dir, may_be_remote=True)
     try:
-        record = bootstrap.read_identity(disk)
-        _, lost_directory = rebuild.begin(
-            disk, RealRandom(), config.node.id, None if record is None else record.cluster_id, incarnation
-        )
+        _, lost_directory = rebuild.begin(disk, RealRandom(), config.node.id, reset.cluster_id, reset.incarnation)
     except OSError as error:
         raise StorageFailed(
             f'cannot move the old files in node.data_dir = "{config.node.data_dir}" aside: {error.strerror or error}'
@@ -88,8 +92,8 @@ def reset_node(config: Config, incarnation: bytes) -> None:
     )
 
 
-async def serve(config: Config) -> bytes | None:
-    """Run the broker until it stops. If the node must restart with an empty data directory, return its new incarnation.
+async def serve(config: Config) -> Reset | None:
+    """Run the broker until it stops. If the node must restart with an empty data directory, return its new identity.
 
     Raises:
         ConfigError: An address or the data directory is unusable, or another broker is using it.
@@ -165,7 +169,7 @@ async def serve(config: Config) -> bytes | None:
                 await handle_stop_signals(signals, process)
         if not must_reset or process.stopping.is_set():
             return None
-        return process.successor or random.bytes(limits.ID_BYTES)
+        return Reset(identity.cluster_id, process.successor or random.bytes(limits.ID_BYTES))
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:

@@ -131,6 +131,19 @@ def test_quarantined_node_is_repaired_under_load_and_a_supervisor(sandbox: Sandb
     assert_repaired(damaged, sandbox.folder / "backup")
 
 
+def test_quarantined_node_is_repaired_after_its_data_directory_was_moved(sandbox):
+    damaged, intact, _ = nodes = sandbox.brokers(3, SETTINGS)
+    start_with_corrupt_rows(nodes, [])
+    damaged.stop()
+    FAULTS["log"](damaged.data)
+    damaged.start()
+    with Client(intact.address, timeout=60) as client:
+        eventually("the node reports corruption", lambda: corruption.is_reported(client, damaged), intact)
+        damaged.data.rename(sandbox.folder / "moved")
+        client.add_node(damaged.name)
+        eventually("the node has rejoined", lambda: client.cluster_status()["may_lose"] == 1, damaged)
+
+
 FAULTS: dict[str, Callable[[Path], object]] = {
     "row": lambda data: corruption.flip(data, PAYLOAD, mask=0xFF),
     "empty store": lambda data: corruption.store_file(data).write_bytes(b""),
