@@ -31,7 +31,7 @@ MEMBERSHIP_LABELS: Final = {
     "removed": "removed",
 }
 """Labels for the membership status of nodes that are not ordinary voters."""
-CONDITIONAL_FIX_CODES: Final = ("node_down", "slow_copy", "even", "peers")
+CONDITIONAL_FIX_CODES: Final = ("node_down", "slow_copy", "even", "peers", "corrupt")
 """Problems whose command is only one of several fixes, so it must be shown together with the action text."""
 LOG_TIME_AHEAD_MAX_S: Final = 60.0
 """How far log time may be ahead before it is reported. It advances at half speed after a clock is set back."""
@@ -496,6 +496,9 @@ def _check_corruption(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     action, command = "repair it", quote_command("tq cluster add {}", name)
     if cluster.corrupt_nodes.keys() >= cluster.is_reachable.keys():
         action, command = "restore the data, because no node is intact", RESTORE_COMMAND
+    elif not cluster.has_quorum:
+        action = "a repair needs a quorum. Only if most nodes are corrupt or permanently lost, restore the cluster"
+        command = RESTORE_COMMAND
     return [Problem("corrupt", "now", text, name, action=action, command=command)]
 
 

@@ -53,6 +53,13 @@ def test_each_problem_suggests_the_right_command(status: dict[str, Any], code: s
     assert (problem.code, problem.command) == (code, command)
 
 
+@pytest.mark.parametrize(("corrupt", "command"), [(["n3"], "tq cluster add n3"), (["n2", "n3"], "tq restore --help")])
+def test_repair_is_suggested_only_with_a_quorum(corrupt, command):
+    reports = {"corrupt_nodes": dict.fromkeys(corrupt, "wrong checksum")}
+    problems = find_node_problems(cluster(*THREE, n1=reports, **dict.fromkeys(corrupt, DOWN)))
+    assert {problem.command for problem in problems if problem.code == "corrupt"} == {command}
+
+
 def test_standby_or_change_in_progress_is_not_a_problem() -> None:
     assert list(find_node_problems(cluster(*THREE, "spare"))) == []
     assert list(find_node_problems(cluster("votes", "leaves", "votes", "votes"))) == []
