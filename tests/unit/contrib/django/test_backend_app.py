@@ -481,8 +481,14 @@ class ComputedOptions(TqBackend):
         super().__init__(alias, {"OPTIONS": {"task": {"fair_key": lambda: "tenant"}}})
 
 
-def test_subclass_that_computes_its_options_shares_the_app_between_threads():
-    with override_settings(TASKS={"default": {"BACKEND": f"{__name__}.ComputedOptions"}}), ThreadPoolExecutor() as pool:
+class AddedTimeout:
+    def __init__(self, alias, params):
+        self.app = TqBackend(alias, {"OPTIONS": {"timeout": 5}}).app
+
+
+@pytest.mark.parametrize("name", ["ComputedOptions", "AddedTimeout"])
+def test_backend_that_computes_its_options_shares_the_app_between_threads(name):
+    with override_settings(TASKS={"default": {"BACKEND": f"{__name__}.{name}"}}), ThreadPoolExecutor() as pool:
         assert pool.submit(remind.get_backend).result().app is app
 
 
