@@ -492,6 +492,17 @@ def test_backend_that_computes_its_options_shares_the_app_between_threads(name):
         assert pool.submit(remind.get_backend).result().app is app
 
 
+class TwoClusters:
+    def __init__(self, alias, params):
+        self.backends = TqBackend(alias, {"OPTIONS": {"brokers": "127.0.0.1:2"}}), TqBackend(alias, params)
+
+
+def test_backends_of_a_wrapper_keep_their_own_brokers():
+    declared = {"BACKEND": f"{__name__}.TwoClusters", "OPTIONS": {"brokers": "127.0.0.1:1"}}
+    with override_settings(TASKS={"default": declared}):
+        assert [backend.app.brokers for backend in remind.get_backend().backends] == ["127.0.0.1:2", "127.0.0.1:1"]
+
+
 # ---- Users' tests ------------------------------------------------------------------------------------
 
 
