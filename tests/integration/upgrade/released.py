@@ -43,7 +43,9 @@ FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True, has_worker_m
 FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.6.0: manifests, store format 2
 SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH]
+# 0.7.0: crash suspects, repair of corrupt nodes
+SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH]
 PREVIOUS = RELEASES[-1]
 
 
