@@ -13,6 +13,7 @@ import pytest
 
 from tests.support import fork_server
 from tests.support.completeness import CompletenessCheck
+from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
 from tq.bench import processes
 
@@ -29,6 +30,9 @@ hypothesis.settings.register_profile(
     "untimed", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("untimed")
+
+# Test modules and other conftest.py files create apps when they are imported, so a fixture would be too late.
+clear_tq_variables()
 
 
 def pytest_configure(config: pytest.Config) -> None:

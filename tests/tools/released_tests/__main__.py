@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.upgrade import released
+from tests.support.environment import clear_tq_variables
 from tests.tools import retry
 from tests.tools.released_tests import differences, selection
 from tq.revision import revision
@@ -62,6 +63,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="run the subset that CI runs")
     parser.add_argument("--processes", type=int, default=0, help="the number of pytest-xdist workers")
     options = parser.parse_args()
+    clear_tq_variables()
     listed = differences.listed_tests(options.release)
     with tempfile.TemporaryDirectory(prefix="tq-released-") as name:
         directory = Path(name)
