@@ -131,10 +131,10 @@ def process_start_s(pid: int) -> float:
         return psutil.Process(pid).create_time()
 
 
-def list_thread_children(native_id: int) -> list[int]:
-    """Return the child processes of one of this process's threads. The list is empty unless Linux reports them."""
-    with suppress(OSError), open(f"/proc/self/task/{native_id}/children", "rb") as file:
-        return [int(pid) for pid in file.read().split()]
+def list_thread_children(pid: int, native_id: int) -> list[int]:
+    """Return the child processes of one of a process's threads. The list is empty unless Linux reports them."""
+    with suppress(OSError), open(f"/proc/{pid}/task/{native_id}/children", "rb") as file:
+        return [int(child) for child in file.read().split()]
     return []
 
 

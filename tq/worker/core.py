@@ -79,6 +79,7 @@ FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connectio
 LAST_LINES_FEATURE: Final = "last_lines"
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
 CLEANUP_MS: Final = 1_500  # After the drain. With `--drain 8s`, tasks must be returned within Docker's ten seconds.
+RETURN_DELAY_MS: Final = 5_000  # Threads can delay the exit by two seconds, and their programs then get one more.
 CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 
 # Log events that the driver writes as warnings.
@@ -167,6 +168,7 @@ class WorkerCore:
         self._deregister_rid: int | None = None
         self._drain_until_ms = 0  # The end of the current phase of a shutdown.
         self.is_ending_subprocesses = False  # Whether the cleanup must also wait for the tasks' subprocesses.
+        self.leaves_subprocesses = False  # Whether some of them will end only after the tasks have been returned.
         # The latest time at which ``step`` should next be called.
         self._expected_step_ms = clock.monotonic_ms() + FOREVER_MS
 
@@ -563,6 +565,8 @@ class WorkerCore:
         """Return the interrupted tasks once their handlers and subprocesses have ended, or when the time is up."""
         if now_ms >= self._drain_until_ms or not (self.attempts.list_active() or self.is_ending_subprocesses):
             self.attempts.to_kill.extend(self.attempts.running.values())
+            if self.leaves_subprocesses:
+                self.attempts.postpone_returned(RETURN_DELAY_MS)
             self._close_session()
 
     def _close_session(self) -> None:
@@ -612,6 +616,8 @@ class WorkerCore:
         messages: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()
         self.attempts.release_prefetched(now_ms)
+        if self.leaves_subprocesses:
+            self.attempts.postpone_returned(RETURN_DELAY_MS)
         self._reporter.add_requests(messages, self.session, now_ms)
         messages.append(m.DeregisterWorker(self._next_rid(), self.session))
         return messages

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
@@ -349,6 +349,8 @@ class Worker:
         for attempt in list(core.attempts.running.values()):
             if attempt.context.id == culprit_id:
                 core.on_finished(attempt, failure)
+        with suppress(OSError):  # No descriptor is free to read /proc.
+            core.leaves_subprocesses = self._guard.has_subprocesses()
         try:
             # The timeout is half of the time that stopping may take.
             request_without_loop(
@@ -523,6 +525,7 @@ class Worker:
             nursery.cancel_scope.cancel()
         threads.close()
         if asyncio_executor is not None:
+            asyncio_executor.waits_for_threads = not core.leaves_subprocesses
             asyncio_executor.cancel_handlers()
         self._stop_timer.disarm()
         processes.close()

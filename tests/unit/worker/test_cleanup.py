@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
 from tq.errors import StaleFence
-from tq.model.enums import COMPLETE
+from tq.model.enums import COMPLETE, SNOOZE
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.worker.attempts.attempt import RunningAttempt
@@ -69,3 +69,13 @@ def test_app_that_stores_outcomes_itself_can_skip_the_cleanup() -> None:
     rig.core.drain()
     only_message(rig.step(), m.DeregisterWorker)
     assert rig.killed == attempts
+
+
+@pytest.mark.parametrize("has_stopped", [True, False])
+def test_task_is_delayed_if_subprocesses_remain(has_stopped: bool) -> None:
+    rig, attempt = outlast_drain()
+    rig.core.leaves_subprocesses = True
+    if has_stopped:
+        rig.core.on_finished(attempt, STOPPED_OUTCOME)
+    (report,) = rig.advance(CLEANUP_MS)
+    assert list(map(list, report.items)) == [[attempt.id, attempt.fence, SNOOZE, 5_000]]

@@ -686,6 +686,14 @@ class AttemptTracker:
                 attempt.context.side_state.is_returned = True
                 self._stop(attempt, StopReason.QUIT, None)
 
+    def postpone_returned(self, delay_ms: int) -> None:
+        """Snooze the tasks that the worker's exit interrupts. Closing the session would return them immediately."""
+        for attempt in self.leased.values():
+            is_running = attempt.stop_reason is None and not attempt.is_finished
+            if (is_running or attempt.stop_reason is StopReason.QUIT) and not attempt.is_abandoned:
+                attempt.is_abandoned = True
+                self._reports.add(OutcomeItem(attempt.id, attempt.fence, SNOOZE, delay_ms))
+
     def _on_lease_lost(self, attempt: RunningAttempt) -> None:
         """Abandon an attempt whose lease is gone. Stop its handler, unless it has finished or was only prefetched."""
         self.leased.pop(attempt.fence, None)

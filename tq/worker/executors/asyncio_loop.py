@@ -69,6 +69,9 @@ class AsyncioExecutor:
         self._thread = threading.Thread(target=self._run, name="tq-asyncio", daemon=True)
         self._opened = threading.Event()  # Set once the resources exist, or their creation has failed.
         self._handlers_stopped = threading.Event()
+        self._resources_closed = threading.Event()
+        # Whether `close` waits for `asyncio.to_thread` calls. Their programs may end only after the worker has exited.
+        self.waits_for_threads = True
         self._loop: asyncio.AbstractEventLoop | None = None  # Set once the loop accepts commands.
         self._stopping: asyncio.Event | None = None
         # `(start or stop, attempt)`, from the worker's thread.
@@ -139,12 +142,12 @@ class AsyncioExecutor:
             self._handlers_stopped.wait()
 
     def close(self) -> None:
-        """Cancel the running handlers, and wait without a time limit for the loop's thread to end.
-
-        Before it ends, that thread closes the objects that were injected into handlers (resources).
-        """
+        """Cancel the running handlers, and wait without a time limit until the loop has closed its resources."""
         self.cancel_handlers()
-        self._thread.join()
+        if self.waits_for_threads:
+            self._thread.join()
+        else:
+            self._resources_closed.wait()
 
     def _send_command(self, kind: int, attempt: RunningAttempt) -> None:
         """Queue a start or stop command for the asyncio thread, and wake it unless a wakeup is pending."""
@@ -164,6 +167,7 @@ class AsyncioExecutor:
         try:
             with asyncio.Runner() as runner:
                 self._run_until_served(runner.get_loop())
+                self._resources_closed.set()
         except BaseException as error:  # noqa: BLE001  # User code, such as a task that raised SystemExit.
             self._crash_error = error
             # ``_wake`` runs the callback on the worker's thread.
@@ -171,6 +175,7 @@ class AsyncioExecutor:
         finally:
             self._opened.set()
             self._handlers_stopped.set()
+            self._resources_closed.set()
 
     def _run_until_served(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the loop until its main coroutine, ``_serve``, returns at shutdown.

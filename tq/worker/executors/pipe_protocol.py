@@ -28,6 +28,7 @@ From the child to the worker:
 - ``[LIMIT_DETAIL, fence, number, detail]`` may precede LIMITS, with the limits' declarations or a snooze's error.
 - ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
+- ``[TASK_WAITS, fence, count]`` is the number of calls that are waiting for other tasks.
 - ``[ITEM, fence, kind, body]`` is the outcome of a batch's next item. All together could exceed a frame's size.
 - ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
@@ -61,6 +62,7 @@ VALUE: Final = 12
 CLUSTER: Final = 13
 LIMIT_DETAIL: Final = 14
 DRAIN: Final = 15
+TASK_WAITS: Final = 16
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

@@ -52,7 +52,7 @@ from tq.worker.executors.pipe_protocol import ChildCondition
 from tq.worker.executors.process_group import end_group, signal_group
 from tq.worker.executors.recycling import RecyclingBudget, RecyclingLimits
 from tq.worker.lifecycle.interpreter import module_command, module_environ
-from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
+from tq.worker.lifecycle.subprocess_guard import SubprocessGuard, sweep_groups
 from tq.worker.log import report_dropped_lines
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
@@ -144,6 +144,7 @@ class ChildProcess:
     frames: list[list[Any]] = attrs.field(factory=list)
     item_outcomes: list[list[Any]] = attrs.field(factory=list)  # Those of a batch, until its OUTCOME frame arrives.
     is_ready: bool = False
+    ready_s: float = math.inf  # On the clock of `process_clock_s`.
     accepts_drain: bool = False  # A child of an older release does not.
     # Cancels an attempt's wait for the import.
     import_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
@@ -157,6 +158,7 @@ class ChildProcess:
 
     def mark_ready(self, ready_frame: list[Any]) -> None:
         self.is_ready, self.accepts_drain = True, pipe_protocol.DRAIN in ready_frame[2:]
+        self.ready_s = portability.process_clock_s()
 
     def try_flush(self) -> bool:
         """Send as much as the pipe takes, and return whether that was everything."""
@@ -181,10 +183,10 @@ class ChildProcess:
         self.is_killed = True
         self.process.kill()
 
-    def kill_subprocesses(self) -> None:
-        """Kill the process's subprocesses immediately, if it was killed or interrupted."""
-        if self.is_killed or self.condition == ChildCondition.INTERRUPTED:
-            signal_group(self.process.pid, signal.SIGKILL)
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether the process's subprocesses must end with it."""
+        return self.is_killed or self.condition == ChildCondition.INTERRUPTED
 
     def close_pipe(self) -> None:
         """Close the worker's end of the pipe, which tells the child to exit, and also close the shared memory file."""
@@ -330,13 +332,15 @@ class ProcessExecutor:
                 child.kill()
             # Closing the pipe tells the child to exit.
             child.close_pipe()
-        for child in children:
-            try:
-                child.process.wait(CLOSE_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                child.kill()
-                child.process.wait()
-            child.kill_subprocesses()
+        interrupted = [child for child in children if child.was_interrupted]  # Their tasks are about to run again.
+        for group in (interrupted, [child for child in children if child not in interrupted]):
+            for child in group:
+                try:
+                    child.process.wait(CLOSE_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    child.kill()
+                    child.process.wait()
+            sweep_groups([child.process.pid for child in group if child.was_interrupted])
         self._children.clear()
         self._idle.clear()
 
@@ -345,7 +349,7 @@ class ProcessExecutor:
         children = list(self._children)
         for child in children:
             child.kill()
-            child.kill_subprocesses()
+            signal_group(child.process.pid, signal.SIGKILL)
         for child in children:
             child.process.wait()
 
@@ -391,8 +395,9 @@ class ProcessExecutor:
             self._forget(child)
             self._finish(attempt, outcome)
             return
-        if child.condition == ChildCondition.INTERRUPTED:
+        if child.condition == ChildCondition.INTERRUPTED and attempt.stop_reason is not StopReason.QUIT:
             # The child ignores this signal, and may take a while to exit. The task's retry can start before then.
+            # A shutdown delays the task instead (`shutdown.py`).
             signal_group(child.process.pid, signal.SIGTERM)
         # Replace the child if it has reached its task or memory limit, or if handlers have left it in a bad state.
         retire_reason = child.budget.count_task()
@@ -479,6 +484,9 @@ class ProcessExecutor:
             elif kind == pipe_protocol.RUNNING_STEPS:
                 if fence == attempt.fence:
                     attempt.child_steps = [(name, started_ms) for name, started_ms in fields[0]]
+            elif kind == pipe_protocol.TASK_WAITS:
+                if fence == attempt.fence:
+                    attempt.context.task_waits = fields[0]
             elif kind == pipe_protocol.LIMIT_DETAIL:
                 number, detail = fields
                 limit_details[number] = detail
@@ -519,7 +527,8 @@ class ProcessExecutor:
             self._guard.remove_group(child.process.pid)
 
     async def _end_group(self, leader_pid: int) -> None:
-        await end_group(leader_pid)
+        with trio.CancelScope(shield=True):  # The programs get their time to clean up even if the worker is exiting.
+            await end_group(leader_pid)
         self._guard.remove_group(leader_pid)
 
     def _finish(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:

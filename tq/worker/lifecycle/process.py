@@ -11,7 +11,7 @@ from tq.worker.lifecycle import init_process, reload
 from tq.worker.lifecycle.inheritance import keep_through_exec
 from tq.worker.lifecycle.interpreter import original_command, original_environ
 from tq.worker.lifecycle.roster import Roster, Status
-from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
+from tq.worker.lifecycle.subprocess_guard import SubprocessGuard, sweep_after_restart
 from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.logger import get_log
 
@@ -34,6 +34,7 @@ class WorkerProcess:
     """The state that outlives one run of a worker. Create it before loading the app."""
 
     def __init__(self, drain_s: float) -> None:
+        sweep_after_restart()
         self.guard = SubprocessGuard()
         self.roster = Roster.open()
         self._drain_s = drain_s
@@ -66,7 +67,6 @@ class WorkerProcess:
         """Run the program again. Return only if that fails."""
         try:
             _flush_output()
-            self.guard.sweep()
             if self.roster.is_replacement:  # The original starts another one if necessary.
                 os._exit(EXIT_OK)
             self.roster.cancel_start()
@@ -74,7 +74,7 @@ class WorkerProcess:
             environ = self._environ | keep_through_exec([self.guard.pipe, *self.roster.descriptors_for_restart()])
             if reload.HAS_REGISTERED_VARIABLE in os.environ:
                 environ[reload.HAS_REGISTERED_VARIABLE] = "1"
-            reload.restart_process(self._directory, environ)
+            reload.restart_process(self._directory, environ | self.guard.variables_for_restart())
         except Exception as error:  # noqa: BLE001 - the caller exits, so that the supervisor takes over
             run_with_time_limit(partial(get_log().error, "worker could not restart, exiting", error=repr(error)))
 

@@ -1,13 +1,19 @@
 """Applies the phases of a graceful shutdown to the worker's child processes and to the subprocesses of its tasks.
 
 When the drain period is over, the core interrupts the remaining handlers, and returns their tasks after at most
-``CLEANUP_MS``. Their subprocesses must be gone by then. A handler may still need them in order to clean up, or may be
-unable to start cleaning up because it is waiting for one. They therefore receive SIGTERM partway through that time.
+``CLEANUP_MS``. A program must not run alongside its task's next attempt. But a thread that is still running would
+mistake the program's exit for a real failure. There are therefore two cases:
+
+- An interrupted handler thread is known to have started the program. The handler may need it in order to clean up, or
+  may be unable to start cleaning up because it is waiting for it. It receives SIGTERM partway through the cleanup.
+- Any other program may belong to a thread that nothing interrupts, as in a pool. It ends after its worker or child
+  process has exited, and the tasks are returned with a delay.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import signal
 import threading
 from collections.abc import Callable
@@ -15,12 +21,15 @@ from typing import Final
 
 import trio
 
+from tq import portability
+from tq.runtime.thread_interrupt import INJECTION
 from tq.system import Clock
 from tq.worker.core import CLEANUP_MS, WorkerCore, WorkerState
-from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.processes import ChildProcess, ProcessExecutor
 from tq.worker.executors.threads import HandlerThread
+from tq.worker.lifecycle.handler_programs import HandlerPrograms, InterruptedThread
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
-from tq.worker.lifecycle.sweeper import POLL_S, send_signal
+from tq.worker.lifecycle.sweeper import POLL_S, is_running, send_signal
 from tq.worker.logger import get_log
 
 TERMINATE_AFTER_S: Final = CLEANUP_MS / 1000 - 0.5
@@ -44,6 +53,7 @@ class Shutdown:
         self._clock = clock
         self._nursery = nursery
         self._wake = wake
+        self._handler_programs = HandlerPrograms()
 
     def on_state_changed(self) -> None:
         """Act on the core's new state. Call this before sending the core's messages, which may return the tasks."""
@@ -53,10 +63,11 @@ class Shutdown:
                 self._children.announce_drain(attempt)
         if core.state is WorkerState.CLEANING_UP:
             self._select_subprocesses()
+            self._poll_programs()  # The handlers are about to be interrupted, and their threads then exit.
             core.is_ending_subprocesses = True
             self._nursery.start_soon(self._terminate_subprocesses)
         elif core.is_ending_subprocesses:
-            send_signal(self._guard.find_selected(), signal.SIGKILL)
+            send_signal(self._poll_programs(), signal.SIGKILL)
 
     def _select_subprocesses(self) -> None:
         attempts = self._core.attempts.list_active()
@@ -71,9 +82,28 @@ class Shutdown:
                 ages_s[thread] = (self._clock.monotonic_ms() - attempt.started_ms) / 1000
         return {each.native_id: age_s for each, age_s in ages_s.items() if each.native_id and not each.is_retired}
 
+    def _list_interrupted_threads(self) -> list[InterruptedThread]:
+        threads = []
+        for attempt in self._core.attempts.running.values() if INJECTION.is_available() else ():
+            start_s = portability.process_clock_s() - (self._clock.monotonic_ms() - attempt.started_ms) / 1000
+            handle = attempt.executor_handle
+            if isinstance(handle, HandlerThread) and handle.native_id:
+                threads.append(InterruptedThread(os.getpid(), handle.native_id, start_s))
+            elif isinstance(handle, ChildProcess):  # Its main thread has also created the resources.
+                threads.append(InterruptedThread(handle.process.pid, handle.process.pid, max(start_s, handle.ready_s)))
+        return threads
+
+    def _poll_programs(self) -> set[int]:
+        """Return the running programs that may be signalled, and notify the core if there are others."""
+        selected = self._guard.find_selected()
+        owned = self._handler_programs.find(selected, self._list_interrupted_threads())
+        self._core.leaves_subprocesses = any(map(is_running, selected - owned))
+        return owned
+
     async def _terminate_subprocesses(self) -> None:
         with trio.move_on_after(TERMINATE_AFTER_S):
             while self._core.attempts.list_active():
+                self._poll_programs()
                 await trio.sleep(POLL_S)
         signalled: set[int] = set()
         if pids := self._guard.find_selected():
@@ -82,7 +112,7 @@ class Shutdown:
                 pids=sorted(pids),
                 hint="to keep a program running, start it with `start_new_session=True`.",
             )
-        while (running := self._guard.find_selected()) or self._core.attempts.list_active():
+        while (running := self._poll_programs()) or self._core.attempts.list_active():
             send_signal(running - signalled, signal.SIGTERM)
             signalled |= running
             await trio.sleep(POLL_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from tq.worker.logger import get_log
 from tq.worker.process_state import forks
 
 PIPE_VARIABLE: Final = "TQ_WORKER_SWEEPER"
+RESTART_VARIABLE: Final = "TQ_WORKER_SWEEP"
 NO_GROUP: Final = -1
 POOL_HELPERS: Final = (".resource_tracker import main", "multiprocessing.forkserver import main")
 
@@ -54,12 +56,14 @@ class SubprocessGuard:
             self._scope.child_groups.remove(leader_pid)
             self._send_scope()
 
-    def sweep(self) -> None:
-        """End the subprocesses now, because the sweeper does not notice a restart."""
-        if self._scope is not None:
-            sweeper.sweep(self._scope)
-            self._scope.child_groups.clear()
-            self._send_scope()
+    def has_subprocesses(self) -> bool:
+        return self._scope is not None and bool(sweeper.find_running(self._scope))
+
+    def variables_for_restart(self) -> dict[str, str]:
+        """Return the environment for ``sweep_after_restart``. Until then, a thread could see its program fail."""
+        if self._scope is None:
+            return {}
+        return {RESTART_VARIABLE: json.dumps([portability.process_clock_s(), *self._scope])}
 
     @contextmanager
     def creating_resource(self) -> Iterator[None]:
@@ -91,7 +95,11 @@ class SubprocessGuard:
         group = NO_GROUP if age_s_max is None else scope.worker_group
         now_s = portability.process_clock_s()
         # A program that a handler thread has started can belong to no interrupted attempt but that thread's own.
-        ages_s = {pid: age_s for id, age_s in thread_ages_s.items() for pid in portability.list_thread_children(id)}
+        ages_s = {
+            pid: age_s
+            for id, age_s in thread_ages_s.items()
+            for pid in portability.list_thread_children(scope.worker_pid, id)
+        }
         spared, survivors = [*scope.spared, *scope.child_groups], []
         for pid, own_group in sweeper.list_members([group, *child_pids]).items():
             with suppress(OSError, psutil.Error):  # The process has exited.
@@ -110,7 +118,7 @@ class SubprocessGuard:
     def dismiss(self) -> None:
         """Let the subprocesses outlive the worker, because it has shut down normally.
 
-        The selection stays covered, because a thread that did not stop can start programs until the worker exits.
+        The selection stays covered, because a thread that did not stop can use programs until the worker exits.
         """
         self._scope = None if self._selected is None else self._selected._replace(child_groups=[])
         self._send_scope()
@@ -120,6 +128,28 @@ class SubprocessGuard:
             line = "null" if self._scope is None else self._scope.encode()
             with suppress(BrokenPipeError):  # The sweeper was killed.
                 os.write(self.pipe.number, f"{line}\n".encode())
+
+
+def sweep_after_restart() -> None:
+    """End the subprocesses of this process's previous program, because the sweeper does not notice a restart."""
+    if RESTART_VARIABLE not in os.environ:
+        return
+    restart_s, *fields = json.loads(os.environ.pop(RESTART_VARIABLE))
+    scope, survivors = sweeper.Scope(*fields), []
+    if scope.worker_pid != os.getpid():
+        return
+    for pid in sweeper.list_members([scope.worker_group]):  # Django and Celery have already imported the app again.
+        with suppress(OSError, psutil.Error):  # The process has exited.
+            is_marked = psutil.Process(pid).environ().get(sweeper.MARK_VARIABLE) == str(scope.worker_pid)
+            if not is_marked and portability.process_start_s(pid) > restart_s:
+                survivors.append(pid)
+    sweeper.sweep(scope._replace(survivors=survivors))
+
+
+def sweep_groups(leader_pids: list[int]) -> None:
+    """End the subprocesses of these child processes, which have exited."""
+    if leader_pids:
+        sweeper.sweep(sweeper.Scope(os.getpid(), NO_GROUP, [], leader_pids))
 
 
 def _is_pool_helper(pid: int, parent_pids: list[int]) -> bool:

@@ -1,6 +1,6 @@
 """Ends the subprocesses that a worker's tasks have left running, so that none runs alongside a task's next attempt.
 
-A worker calls ``sweep`` before it restarts. A killed worker cannot, so this file also runs as a separate program that
+A worker calls ``sweep`` after a restart. A killed worker cannot, so this file also runs as a separate program that
 waits for the worker's death (``subprocess_guard.py``). To stay small, it does not import tq, and imports psutil late.
 """
 
@@ -57,11 +57,11 @@ def list_members(groups: Collection[int]) -> dict[int, int]:
 def find_running(scope: Scope) -> set[int]:
     """Return the subprocesses that have not exited."""
     members = list_members({scope.worker_group, *scope.child_groups})
-    return {pid for pid in members if _is_subprocess(pid, members, scope) and _is_running(pid)}
+    return {pid for pid in members if _is_subprocess(pid, members, scope) and is_running(pid)}
 
 
 def send_signal(pids: Iterable[int], number: int) -> None:
-    for pid in pids:
+    for pid in sorted(pids):  # A script normally has a lower ID than its commands, and must not see them fail.
         with suppress(OSError):  # The process has exited, or belongs to another user.
             os.kill(pid, number)
 
@@ -72,7 +72,7 @@ def sweep(scope: Scope) -> None:
     for poll in range(TERMINATE_POLLS + KILL_POLLS):
         members = list_members({scope.worker_group, *scope.child_groups})
         found = {pid for pid in members if pid in signalled or _is_subprocess(pid, members, scope)}
-        running = set(filter(_is_running, found))
+        running = set(filter(is_running, found))
         for pid in found - running:
             with suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
@@ -107,7 +107,7 @@ def _is_subprocess(pid: int, members: dict[int, int], scope: Scope) -> bool:
     return False
 
 
-def _is_running(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     import psutil
 
     try:
@@ -131,7 +131,7 @@ def main(psutil_directory: str) -> None:
     if scope is None:
         return
     for _ in range(EXIT_POLLS):  # If the worker is still running after that, a task has closed the pipe.
-        if not _is_running(scope.worker_pid):
+        if not is_running(scope.worker_pid):
             sweep(scope)
             return
         threading.Event().wait(POLL_S)

@@ -6,6 +6,7 @@ import os
 import resource
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import trio
@@ -14,6 +15,7 @@ import tq
 from tests.integration.cluster.workers.restart_handlers import HANDLERS, hold, mark
 from tq import Snooze
 from tq.worker import core
+from tq.worker.context import waiting_for_tasks
 from tq.worker.handlers import resource_decorator
 from tq.worker.lifecycle import shutdown
 
@@ -71,6 +73,32 @@ def run_stubborn(payload, ctx):
     subprocess.run(["sh", "-c", 'trap "" TERM; echo $$ > $0.started; exec sleep 120', payload], check=False)
 
 
+def convert(payload):
+    subprocess.run(["sh", "-c", "echo $$ >> $0.started; exec sleep 120", payload], check=False)
+    mark(b"false failure", os.getpid())
+
+
+def join_pool(payload, ctx):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(convert, payload).result()
+
+
+def leave_pool(payload, ctx):
+    ThreadPoolExecutor().submit(convert, payload)
+    hold(b"unused", ctx)
+
+
+@HANDLERS.handler("to_thread", executor="asyncio")
+async def to_thread(payload, ctx):
+    await asyncio.to_thread(convert, payload)
+
+
+def wait_for_task(payload, ctx):
+    hold(payload, ctx)
+    with waiting_for_tasks():
+        hold(b"waiting", ctx)
+
+
 def segfault(payload, ctx):
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     ctypes.string_at(0)
@@ -112,7 +140,7 @@ def check_launcher(payload, ctx):
 
 
 for executor in ("thread", "process"):
-    for handler in (hand_over, clean_up, run_stubborn, segfault, check_launcher):
+    for handler in (hand_over, clean_up, run_stubborn, join_pool, leave_pool, wait_for_task, segfault, check_launcher):
         HANDLERS.register(f"{handler.__name__}.{executor}", handler, executor=executor)
 for executor in ("async", "asyncio"):
     HANDLERS.register(f"hand_over.{executor}", ahand_over, executor=executor)

@@ -77,6 +77,33 @@ def test_program_of_a_finished_task_survives_an_older_returned_task(rig: Restart
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.parametrize("ending", ["shutdown", "restart"])
+def test_threads_never_see_their_programs_fail(rig: RestartRig, ending: str) -> None:
+    worker = rig.start("--drain", "0s", "--concurrency", "6", *(("--max-blocked", "2s") if ending == "restart" else ()))
+    types = ["join_pool.thread", "join_pool.process", "leave_pool.thread", "leave_pool.process", "to_thread"]
+    ids = [rig.begin(type_, type_) for type_ in types]
+    programs = [pid for type_ in types for pid in rig.pids(type_)]
+    if ending == "restart":
+        rig.begin("block", "block")
+        rig.client.pause(rig.queue)
+    else:
+        os.kill(worker.pid, signal.SIGTERM)
+    rig.wait_for_exit(*programs)
+    assert rig.pids("false failure") == []
+    assert {(info.attempt, info.crashes, info.snoozes) for info in map(rig.client.get, ids)} == {(0, 0, 1)}
+
+
+def test_worker_above_its_memory_limit_claims_for_a_waiting_child_process(rig: RestartRig) -> None:
+    rig.start("--max-memory-mb", "150", "--no-replacement")
+    parent = rig.begin("wait_for_task.process", "parent")
+    rig.result(rig.submit("pid", str(150 << 20)))
+    rig.wait_for_log("has no replacement")
+    (rig.sandbox.folder / "parent.released").touch()
+    rig.result(rig.submit("pid"))
+    rig.finish(parent, "waiting")
+    rig.wait_for_log("worker started", 2)
+
+
 def test_shutdown_lets_lazy_resources_close_their_programs(rig: RestartRig) -> None:
     worker = rig.start("--drain", "0s")
     rig.begin("hold", "long")
