@@ -25,6 +25,7 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.protocol.peer import CONNECT_TIMEOUT_MS, ConnectionLost
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import Executor, RunningAttempt
+from tq.worker.attempts.cleanup_warnings import CLEANUP_HINTS
 from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
@@ -53,7 +54,7 @@ WARNING_EVENTS: Final = frozenset({
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
-    OPTIONAL_QUEUES_EVENT,
+    OPTIONAL_QUEUES_EVENT, *CLEANUP_HINTS,
     MISSING_OPTIONS_EVENT, LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT,
     STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
 })  # fmt: skip

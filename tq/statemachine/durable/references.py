@@ -120,7 +120,7 @@ def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
     """
     if spec.kept_for is None or ctx.state_format < RUN_REFERENCES_FORMAT:
         return
-    raw = ctx.txn.get(Table.TASKS, spec.kept_for) if spec.promise or _is_child(spec.kept_for, spec.id) else None
+    raw = ctx.txn.get(Table.TASKS, spec.kept_for) if spec.promise or is_child(spec.kept_for, spec.id) else None
     if raw is not None and t.state_of(raw) is State.RUNNING:
         # The flag excludes the owner from bulk purges, which would leave the reference behind.
         _mark_referenced(ctx, spec.kept_for, spec.kept_for)
@@ -164,10 +164,11 @@ def retain(txn: Txn, task_id: bytes, id: bytes) -> None:
     """Write the ``dependent`` row of an item that the task's current run refers to."""
     row = keys.dependent(id, task_id)
     if txn.get(Table.KEYS, row) in (None, b"", keys.EARLIER_RUN):
-        txn.put(Table.KEYS, row, keys.KEPT_FOR if _is_child(task_id, id) else keys.REFERENCED)
+        txn.put(Table.KEYS, row, keys.KEPT_FOR if is_child(task_id, id) else keys.REFERENCED)
 
 
-def _is_child(task_id: bytes, id: bytes) -> bool:
+def is_child(task_id: bytes, id: bytes) -> bool:
+    """Return whether the item's ID has the form that the task gives to the items that it submits."""
     return id[:_ID_TIME_BYTES] == task_id[:_ID_TIME_BYTES]
 
 

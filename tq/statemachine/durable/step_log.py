@@ -34,9 +34,9 @@ from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
 from tq.statemachine.commands import Remember
-from tq.statemachine.durable import mailbox, pause_record, references
+from tq.statemachine.durable import awaited_children, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import DURABLE_FORMAT, VALUES_FORMAT
+from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, VALUES_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -166,6 +166,8 @@ def _append_step(
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
     references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
+    if is_durable and ctx.state_format >= CLEANUP_FORMAT:
+        awaited_children.add(txn, id, number, record)
     return _APPLIED
 
 
@@ -346,6 +348,8 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
         return
     # Count the deletion toward the limit on the work that one log entry may do.
     ctx.read_bytes += header.deletion_cost_bytes
+    if header.is_durable:
+        awaited_children.delete(ctx.txn, task.id)
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:
         row_keys += [

@@ -16,7 +16,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-ORDER, SLOTS, RATE = b"o", b"c", b"r"
+ORDER, BORROWED_ORDER, SLOTS, RATE = b"o", b"b", b"c", b"r"
 """The kinds of keys, as they appear in a limit's ID."""
 _ROW: Final = struct.Struct(">IIIIQQQ")
 _RATE_BYTE: Final = RATE[0]

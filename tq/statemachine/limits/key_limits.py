@@ -53,6 +53,7 @@ from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import Timer
+from tq.statemachine.limits import borrowed_keys
 from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
@@ -309,6 +310,7 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
         release_order_key(ctx, limit_ids)
         # Clear the task's place in the line for its order key, so that a retry joins the end of that line.
         task.limits = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, NO_POSITION)
+    borrowed_keys.give_back(task)
 
 
 def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:

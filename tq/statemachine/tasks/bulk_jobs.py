@@ -430,8 +430,8 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
         if task is None or task.state in FINAL_STATES:
             continue  # It just ended along with another task.
         job.matched += 1
-        job.cancels_requested += task.state is State.RUNNING
         cancel_task(ctx, task, job.delay_ms)
+        job.cancels_requested += task.state not in FINAL_STATES
         job.done += 1
         budget -= 1
         if job.done == job.limit:

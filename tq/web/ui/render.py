@@ -393,6 +393,7 @@ REASONS: Final = {
     "replaced": "replaced by a newer task",
     "diverged": "paused: its code no longer matches its step history, or a value cannot be decoded",
     "asleep": "suspended: sleeping, or waiting for a task or promise",
+    "cleanup": "cleaning up: waiting for its children and compensations",
     "unanswered": "promise waiting to be completed",
     "abandoned": "abandoned: the group was never closed",
 }

@@ -53,6 +53,7 @@ from tq.system import Clock
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
 from tq.worker.attempts.batch import create_batch, latest, split_outcome
 from tq.worker.attempts.charges import AttemptCharges
+from tq.worker.attempts.cleanup_warnings import CleanupWarnings
 from tq.worker.attempts.failure import INTERRUPTED, PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
@@ -137,6 +138,7 @@ class AttemptTracker:
         self.on_failure: FailureCallback | None = None
         self.observer: AttemptObserver | None = None
         self.missing_options = MissingOptions(Manifest(), log_event)
+        self.cleanup_warnings = CleanupWarnings(handlers, log_event)
         self.values: ValueChannel | None = None  # Stores an attempt's values before its outcome is reported.
         # The stopped attempts that had open steps at the last check, by fence.
         self._with_open_steps: dict[int, RunningAttempt] = {}
@@ -394,6 +396,8 @@ class AttemptTracker:
             self._reports.add(OutcomeItem(spec.id, fence, SNOOZE, UPGRADE_SNOOZE_MS))
             self.is_waiting_for_upgrade = True
             return None
+        if handler.wait_for_cleanup:
+            self.cleanup_warnings.check_grant(spec, grant)
         deadline = None
         if (
             grant.deadline_ms is not None
