@@ -1,12 +1,22 @@
-"""The ``tq`` command line. ``program`` is the installed entry point."""
+"""The ``tq`` command line and its installed entry points."""
 
 from __future__ import annotations
 
 from tq.cli.startup import permanent_imports
 
 
-def program() -> None:
-    """Run the command line.
+def broker_program() -> None:
+    """Run ``tq-broker``, which is ``tq broker``."""
+    program("broker")
+
+
+def worker_program() -> None:
+    """Run ``tq-worker``, which is ``tq worker`` with the sample handlers as its default module."""
+    program("worker", module="tq.samples")
+
+
+def program(command: str = "", **defaults: str) -> None:
+    """Run the command line. ``tq.cli.main.main`` describes the arguments.
 
     Ctrl-C during the slow imports exits without a traceback. If a dependency is missing because only the client package
     is installed, the command exits with installation instructions.
@@ -20,7 +30,7 @@ def program() -> None:
     except ModuleNotFoundError as error:
         raise SystemExit(_format_missing_dependency(error)) from error
     try:
-        main()
+        main(command, **defaults)
     except ModuleNotFoundError as error:
         if not _is_imported_by_tq(error):
             raise

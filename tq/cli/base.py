@@ -67,6 +67,7 @@ Brokers = Annotated[
     str | None,
     typer.Option(
         "--brokers",
+        "--broker-addr",
         envvar="TQ_BROKERS",
         parser=_parse_brokers,
         metavar="HOST:PORT,...",

@@ -71,16 +71,24 @@ TYPOGRAPHIC_DASHES = ("–", "—", "−")
 """The characters that word processors substitute for hyphens."""
 
 
-def main() -> None:
-    """Run the command in ``sys.argv``, and report typographic dashes and output errors without a traceback."""
+def main(command: str = "", **defaults: str) -> None:
+    """Run the command in ``sys.argv``, and report typographic dashes and output errors without a traceback.
+
+    Args:
+        command: The command that the executable stands for. ``sys.argv`` then has only that command's arguments.
+        defaults: Default values for the parameters of ``command``.
+    """
+    arguments = [command, *sys.argv[1:]] if command else sys.argv[1:]
     prepare_streams()
     logging.getLogger("tq.client.waiting").setLevel(logging.ERROR)  # Commands explain their own waits.
     warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
         # The first argument is the command's name, so that only that command's module is imported.
-        new_app(*sys.argv[1:2])(prog_name="tq")
+        app = new_app(*arguments[:1])
+        # Without explicit arguments, Typer reads ``sys.argv`` and expands its wildcards on Windows.
+        app(args=arguments if command else None, prog_name="tq", default_map={command: defaults})
     except SystemExit as end:
-        argument = next((text for text in sys.argv[1:] if text.startswith(TYPOGRAPHIC_DASHES)), None)
+        argument = next((text for text in arguments if text.startswith(TYPOGRAPHIC_DASHES)), None)
         if end.code == EXIT_USAGE and argument is not None:
             name = argument.lstrip("".join(TYPOGRAPHIC_DASHES))
             print_message(

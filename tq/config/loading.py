@@ -141,7 +141,10 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
     except OSError as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"cannot read the configuration file {path}: {error}") from error
+        raise ConfigError(
+            f"cannot read the configuration file {path}: {error}. "
+            "The file must be in TOML format. `tq config init` writes an example"
+        ) from error
     for section, values in document.items():
         # A top-level key may be a setting that the user wrote above its section's header.
         section_with_setting = next((name for name, cls in SECTIONS.items() if section in attrs.fields_dict(cls)), None)

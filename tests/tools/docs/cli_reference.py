@@ -108,7 +108,7 @@ def _section(name: str, command: Any) -> str:
 
 
 def _option(param: Any) -> str:
-    names = sorted([*param.opts, *param.secondary_opts], key=lambda name: (name.startswith("--no-"), -len(name)))
+    names = sorted([*param.opts, *param.secondary_opts], key=lambda name: (name.startswith("--no-"), name[1] != "-"))
     value = "" if param.is_flag else " " + _value(param)
     return _escaped(f"`{', '.join(names)}{value}`")
 

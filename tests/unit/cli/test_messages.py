@@ -35,7 +35,7 @@ USAGE_ERRORS = (
     "config init --nodes 2",
     "verify --runs 1 --minutes 1",
 )
-PARSER_PREFIX = re.compile(r"^Error: Invalid value( for \S+( / \S+| \(env var: \S+\))?)?: ")
+PARSER_PREFIX = re.compile(r"^Error: Invalid value( for \S+( / \S+)*( \(env var: \S+\))?)?: ")
 """The part of a usage error that Typer adds. It differs between Typer versions."""
 TERMINAL_COMMANDS = ("cluster-status", "cluster-status --wide", "doctor", "failures", "workers", "jobs", "stats")
 TASK_FACTS: tuple[dict[str, Any], ...] = (

@@ -22,6 +22,7 @@ from tq.cli.base import (
     reports_errors,
 )
 from tq.cli.console import echo_fields, echo_line, escape_line, print_message, sanitize
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import filters
 from tq.cli.output import groups, render, steps, values
 from tq.cli.output.watch import IDLE_CHECK_S, fetch_and_print, follow_events
@@ -306,6 +307,15 @@ def list_tasks(
     task_filter: filters.FilterOptions = filters.NO_FILTER,
     oldest: Annotated[bool, typer.Option("--oldest", help="List the oldest tasks first.")] = False,
     limit: filters.Limit = 100,
+    offset: Annotated[
+        int,
+        typer.Option(
+            "--offset",
+            metavar="N",
+            parser=make_integer_parser(0),
+            help="Skip the first N matching tasks. For paging, --cursor is faster and is not shifted by new tasks.",
+        ),
+    ] = 0,
     cursor: Annotated[
         str | None,
         typer.Option(
@@ -339,14 +349,13 @@ def list_tasks(
     with connect(context, common) as client:
 
         def fetch() -> _TaskList:
-            return _fetch_tasks(
-                client, task_filter.to_client_arguments(env) | extra_arguments, count, start_cursor, common.timeout
-            )
+            fields = task_filter.to_client_arguments(env) | extra_arguments
+            return _fetch_tasks(client, fields, offset, count, start_cursor, common.timeout)
 
         def draw(task_list: _TaskList, lines_max: int | None) -> None:
             if env.is_terminal():
                 _add_errors(client, task_list.rows[: lines_max or ERRORS_MAX])
-            _print_list(env, task_filter, task_list, lines_max)
+            _print_list(env, task_filter, offset, task_list, lines_max)
 
         task_list = fetch_and_print(
             env, common.output, every_s, fetch, to_json=lambda task_list: task_list.rows, print_table=draw
@@ -355,7 +364,9 @@ def list_tasks(
             filters.warn_unknown_names(client, task_filter.queue, task_filter.type)
     if task_list.cursor is not None:
         cursor = base64.urlsafe_b64encode(task_list.cursor).decode().rstrip("=")
-        print_message(f"showing the first {len(task_list.rows)}. To see more, raise --limit or pass --cursor {cursor}")
+        shown = f"{len(task_list.rows)} after the first {offset}" if offset else f"the first {len(task_list.rows)}"
+        action = "replace --offset with" if offset else "pass"
+        print_message(f"showing {shown}. To see more, raise --limit or {action} --cursor {cursor}")
 
 
 class _TaskList:
@@ -366,12 +377,15 @@ class _TaskList:
         self.cursor = cursor
 
 
-def _fetch_tasks(client: Client, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _TaskList:
-    """Fetch up to ``limit`` tasks. This may take several requests, because the broker can return short pages."""
+def _fetch_tasks(
+    client: Client, fields: dict[str, Any], offset: int, limit: int, cursor: bytes | None, timeout: float
+) -> _TaskList:
+    """Skip ``offset`` tasks and fetch up to ``limit``. This may take several requests, because pages can be short."""
     rows: list[dict[str, Any]] = []
     while True:
-        page = client.list(limit=min(limit - len(rows), PAGE_MAX), cursor=cursor, timeout=timeout, **fields)
-        rows += [render.to_json(info) for info in page.tasks]
+        page = client.list(limit=min(offset + limit - len(rows), PAGE_MAX), cursor=cursor, timeout=timeout, **fields)
+        rows += [render.to_json(info) for info in page.tasks[offset:]]
+        offset = max(0, offset - len(page.tasks))
         cursor = page.cursor
         if cursor is None or len(rows) >= limit:
             return _TaskList(rows, cursor)
@@ -393,12 +407,16 @@ def _add_errors(client: Client, rows: list[dict[str, Any]]) -> None:
             row["error"] = render.format_short_error(error)
 
 
-def _print_list(env: CliEnv, task_filter: filters.FilterOptions, task_list: _TaskList, lines_max: int | None) -> None:
+def _print_list(
+    env: CliEnv, task_filter: filters.FilterOptions, offset: int, task_list: _TaskList, lines_max: int | None
+) -> None:
     """Print the task table. If it is empty, print a note instead, and still print the header row in a pipe."""
     if not task_list.rows:
         if not env.is_terminal():
             render.print_rows(env, Format.TABLE, [], LIST_PIPE_COLUMNS)
         filter_note = "" if task_filter.is_empty else f" with {task_filter}"
+        if offset:
+            filter_note += f" after the first {offset}"
         print_message(
             f"there are no tasks{filter_note}" + ("" if filter_note else ". Submit one with `tq submit --type TYPE`")
         )

@@ -12,6 +12,7 @@ import typer
 from tq import limits, portability
 from tq.cli import times
 from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
+from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, shared
 from tq.cli.startup import permanent_imports
@@ -126,6 +127,11 @@ def run(
 
     if log_format.lower() == "json":
         log_setup.redirect_output_to_json()
+    if not is_on_command_line(context, "module"):
+        print_message(
+            f"no module was given, so this worker serves the sample handlers in {module}. "
+            "To serve your own tasks, run `tq-worker MODULE[:APP]`"
+        )
     addresses = brokers or brokers_default()
     parse(addresses)  # Report an invalid address before the slow import of the app.
     are_brokers_explicit = is_on_command_line(context, "brokers")

@@ -51,6 +51,7 @@ States = Annotated[
     list[str] | None,
     typer.Option(
         "--state",
+        "--status",
         "-s",
         metavar="STATE",
         help="Match tasks in this state, such as pending, running or dead, or in a state group: queued "
