@@ -512,6 +512,7 @@ class Broker:
         # the node can read, and when each API key was last used.
         self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_FIELD, None))
         self.authenticator.merge_last_used(status.pop(KEYS_USED_FIELD, {}))
+        self.remote_nodes.corruption.on_status(peer, cast("NodeStatus", status))
         self.remote_nodes.clock_skew.on_report(peer, status["wall_ms"])
         self.leadership.disk_watch.on_peer_report(peer, bool(status["disk_is_low"]), status["disk_free_bytes"])
 

@@ -300,7 +300,7 @@ UNCHECKED_STORE_FORMAT: Final = 1
 NODE_KEYS: Final = (
     "id", "address", "reachable", "reason", "role", "waits", "term", "leader", "last", "last_term", "commit", "applied", "lag", "checkpointed", "serving", "joining",
     "disk_free_bytes", "disk_free_min_bytes", "disk_is_low", "disk_full_in_ms", "sync_p99_ms", "wall_ms", "clock_offset_ms", "clock", "log_time_ahead_ms", "uptime_ms", "version", "revision", "tzdata", "page", "certificate_ends_ms", "warnings", "clients_without_key", "without_leader_ms", "peers",
-    "snapshot", "snapshot_refused", "raft", "standing", "copy", "listed", "newcomers", "log_format", "store_format", "disagreements", "corrupt_nodes",
+    "snapshot", "snapshot_refused", "raft", "standing", "copy", "listed", "newcomers", "log_format", "store_format", "disagreements", "corrupt_nodes", "catch_up_targets",
 )  # fmt: skip
 """The keys of every node in the cluster status.
 

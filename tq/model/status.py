@@ -181,6 +181,7 @@ class NodeStatus(TypedDict, total=False):
     raft: RaftStats
     listed: list[str]  # The IDs in the node's ``cluster.peers``.
     newcomers: list[JoiningNode] | None
+    catch_up_targets: dict[str, int]  # The log index that each lagging follower of this leader must reach.
     copies: dict[str, CatchUpProgress]  # Only between nodes. Each value becomes that follower's ``copy``.
 
     # Added by the node that combines the reports.

@@ -12,6 +12,7 @@ import attrs
 
 from tq import limits
 from tq.model import legacy_text
+from tq.model.catch_up import list_waiting_for_snapshot
 from tq.model.enums import RejectionKind, join_names
 from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates
 from tq.observability.progress import format_progress
@@ -494,8 +495,9 @@ def _check_corruption(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     state = "keeps serving until it needs that data" if node.get("reachable") else "is not serving"
     text = f"has corrupt data, and {state}: {cluster.corrupt_nodes[name]}"
     action, command = "repair it", quote_command("tq cluster add {}", name)
-    if cluster.corrupt_nodes.keys() >= cluster.is_reachable.keys():
-        action, command = "restore the data, because no node is intact", RESTORE_COMMAND
+    # A corrupt store cannot provide a snapshot, so a node that waits for one stays without data.
+    if cluster.is_reachable.keys() <= {*cluster.corrupt_nodes, *list_waiting_for_snapshot(cluster.nodes)}:
+        action, command = "restore the data, because no node has an intact copy", RESTORE_COMMAND
     elif not cluster.has_quorum:
         action = "a repair needs a quorum. Only if most nodes are corrupt or permanently lost, restore the cluster"
         command = RESTORE_COMMAND
@@ -566,7 +568,11 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
         report("disk", "now", text, "free disk space with `tq purge`, or enlarge the disk")
     if node.get("snapshot_refused"):
         text = f"cannot catch up, because it has too little disk space for a snapshot: {node['snapshot_refused']}"
-        report("snapshot", "now", text, "free space on its disk, or run `tq cluster rebuild` and delete its old files")
+        action = (
+            "free space on its disk, such as a lost-N directory from a repair. If its outdated store fills the disk, "
+            "run `tq cluster rebuild` and delete its old files"
+        )
+        report("snapshot", "now", text, action)
     if node.get("clock") == "far":
         report("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":

@@ -598,6 +598,10 @@ class Leader:
             and self._now_s - progress.caught_up_s >= self._ready_s
         )
 
+    def catch_up_targets(self) -> dict[str, int]:
+        """Return the log index that each lagging peer must reach to count as caught up."""
+        return {peer: progress.target_index for peer, progress in self.progress.items() if progress.caught_up_s is None}
+
     def missing_bytes(self) -> dict[str, int | None]:
         """Return how many bytes of snapshot and log each lagging peer still needs, by peer.
 

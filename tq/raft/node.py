@@ -253,6 +253,10 @@ class Node:
         """
         return None if self.leader_commit is None else self._follower.get_catch_up_index(self.commit_queue.commit_index)
 
+    def catch_up_targets(self) -> dict[str, int]:
+        """Return the log index that each lagging peer must reach. The result is empty on a follower."""
+        return self._leader.catch_up_targets()
+
     def missing_bytes(self) -> dict[str, int | None]:
         """Return how many bytes each lagging peer still needs. See ``Leader.missing_bytes``."""
         return self._leader.missing_bytes()

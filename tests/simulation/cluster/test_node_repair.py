@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers, started
 from tq.broker.cluster.corruption_reports import REPORT_EXPIRY_MS
 from tq.broker.offline import rebuild
+from tq.broker.replica.snapshot_create import SnapshotCreator
 from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, NotLeader
 from tq.observability.node_diagnostics import find_node_problems
 from tq.protocol import messages as m
@@ -75,3 +76,42 @@ def test_rejected_repair_changes_nothing(obstacle: str) -> None:
     cluster.run(3_000)
     assert (cluster.hosts[leader].node.membership.list_index, successors) == (before, {})
     ScriptClient(cluster, leader).submit(1)
+
+
+def test_node_that_waits_for_a_snapshot_is_not_an_intact_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SnapshotCreator, "tick", lambda _self: None)  # A corrupt store yields no snapshot.
+    cluster = SimCluster(1)
+    for host in cluster.hosts.values():
+        host.segment_bytes, host.keep_bytes = 1_500, 0
+    cluster.start_all()
+    leader, other, behind = leader_and_followers(cluster)
+    cluster.kill(behind)
+    client = ScriptClient(cluster, leader)
+    for number in range(1, 60):
+        client.submit(number)
+    cluster.run(15_000)
+    corrupt(cluster, leader, other)
+    cluster.start(behind)
+    cluster.run(15_000)
+    assert cluster.hosts[behind].node.last_index < cluster.hosts[leader].node.journal.base_index
+    assert ScriptClient(cluster, leader).call(m.ClusterStatus).status["may_lose"] == 0
+    assert list_advice(cluster) == dict.fromkeys([leader, other], "tq restore --help")
+    for name in (leader, other):
+        assert cluster.broker(name).remote_nodes.corruption.find_intact_address() is None
+        with pytest.raises(InvalidRequest, match="--salvage"):
+            add(cluster, name)
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_corrupt_leader_hands_over_to_a_node_that_can_repair_it(position: int) -> None:
+    cluster = started()
+    leader, *followers = leader_and_followers(cluster)
+    old = cluster.broker(followers.pop(position)).status
+    report = old.node_status
+    old.node_status = lambda: {key: value for key, value in report().items() if key != "corrupt_nodes"}
+    corrupt(cluster, leader)
+    assert list_advice(cluster) == {leader: f"tq cluster add {leader}"}
+    with suppress(Backpressure, BrokerUnavailable, NotLeader):
+        add(cluster, leader)
+    cluster.run(1_500)
+    assert [cluster.leader()] == followers

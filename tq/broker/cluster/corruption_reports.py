@@ -16,6 +16,7 @@ from tq.broker.cluster import notices
 from tq.broker.cluster.notices import Notice
 from tq.broker.core.context import NodeContext
 from tq.errors import ProtocolError
+from tq.model.status import NodeStatus
 from tq.raft.transport.frames import CHANNEL_STATUS
 
 REPORT_INTERVAL_MS: Final = 1_000
@@ -64,6 +65,7 @@ class CorruptionReports:
         self.successor: bytes | None = None
         self._context = context
         self._received: dict[str, tuple[CorruptionReport, int]] = {}  # With the monotonic time at which each expires.
+        self._statuses: dict[str, NodeStatus] = {}  # The latest status report of each peer.
         self._logged_finding: str | None = None
         self._next_report_ms = 0
 
@@ -84,10 +86,19 @@ class CorruptionReports:
         return report if is_current else None
 
     def find_intact_address(self) -> str | None:
-        """Return the client address of a reachable voter that is not known to be corrupt, or None."""
+        """Return the client address of a reachable voter that has the data and is not known to be corrupt, or None."""
         router = self._context.router
-        intact = [id for id in self._context.peer_voter_ids if id in router.reachable and self.find(id) is None]
+        intact = [id for id in self._context.peer_voter_ids if id in router.reachable and self._is_intact(id)]
         return next((node.client for node in router.address_book.nodes if node.id in intact), None)
+
+    def can_lead_repair(self, peer: str) -> bool:
+        """Return whether a peer is known to run a version that reads corruption reports."""
+        return "corrupt_nodes" in self._statuses.get(peer, {})
+
+    def on_status(self, peer: str, status: NodeStatus) -> None:
+        """Record a peer's status report, and discard those of former members."""
+        self._statuses = {id: known for id, known in self._statuses.items() if id in self._context.peer_ids}
+        self._statuses[peer] = status
 
     def on_notice(self, sender: str, message: bytes) -> None:
         """Record a report. Raises ProtocolError if it is malformed."""
@@ -114,3 +125,9 @@ class CorruptionReports:
         message = CorruptionReport(context.id, self.incarnation, self.successor, finding).encode()
         for peer in context.peer_ids:
             context.send(peer, CHANNEL_STATUS, message)
+
+    def _is_intact(self, peer: str) -> bool:
+        """Return whether a peer has neither reported corruption nor a log that ends before this node's begins."""
+        status = self._statuses.get(peer)
+        needs_snapshot = status is not None and status["last"] < self._context.node.journal.base_index
+        return self.find(peer) is None and not needs_snapshot

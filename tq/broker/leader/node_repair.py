@@ -57,9 +57,9 @@ class NodeRepair:
         """Raise InvalidRequest unless another reachable voter can provide a member with intact data."""
         if not self._list_sources(name):
             raise InvalidRequest(
-                f"cannot repair {name}: every other voter is unreachable or may be corrupt too. Nothing was changed. "
-                "Start the nodes that are down. If no node is intact, restore a backup, or run `tq restore DATA_DIR "
-                "--config FILE --salvage`"
+                f"cannot repair {name}: every other voter is unreachable, lacks the data or may be corrupt too. Nothing "
+                "was changed. Start the nodes that are down. If no node is intact, restore a backup, or run "
+                "`tq restore DATA_DIR --config FILE --salvage`"
             )
 
     def prepare(self, name: str) -> bytes:
@@ -84,13 +84,17 @@ class NodeRepair:
         if now_ms < self._next_transfer_ms or self._transfer.is_in_progress:
             return
         successors = [id for id in self._list_sources(self._context.id) if self._is_up_to_date(id)]
-        if self._transfer.try_start(reason, among=successors):
+        upgraded = [id for id in successors if self._reports.can_lead_repair(id)]
+        if self._transfer.try_start(reason, among=upgraded) or self._transfer.try_start(reason, among=successors):
             self._next_transfer_ms = now_ms + RETRY_INTERVAL_MS  # Each attempt briefly blocks writes.
 
     def _list_sources(self, name: str) -> list[str]:
         own_id, reachable, corrupt = self._context.id, self._context.router.reachable, self._reports.reasons
+        # A corrupt leader cannot create the snapshot that such a follower is waiting for.
+        stranded = [id for id, size in self._node.missing_bytes().items() if size is None and own_id in corrupt]
+        unusable = {*corrupt, *stranded}
         sources = [
-            id for id in self._list_other_voters(name) if (id == own_id or id in reachable) and id not in corrupt
+            id for id in self._list_other_voters(name) if (id == own_id or id in reachable) and id not in unusable
         ]
         # If two of them disagree, either may be the corrupt one.
         return [] if own_id in sources and self._comparison.disagreements.keys() & sources else sources

@@ -20,6 +20,7 @@ from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
 from tq.model import failure_facts, manifest
+from tq.model.catch_up import find_leader, list_catching_up
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
 from tq.model.named_limits import SNOOZE_ERRORS_FEATURE
@@ -234,6 +235,7 @@ class StatusReporter:
             "raft": raft,
             # The nodes in this node's ``cluster.peers`` setting. They are not reported if ``cluster.join`` is in use.
             "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
+            "catch_up_targets": node.catch_up_targets(),
             "copies": self._describe_copies(),
             # The nodes that are waiting to be added to the cluster.
             "newcomers": self._leadership.membership.join_requests.status(),
@@ -325,7 +327,7 @@ def cluster_view(
 
     Returns:
         The status. ``may_lose`` is the number of further node failures that the cluster tolerates, which is 0 without
-        a leader. Each node's row gains these fields:
+        a leader. A voter that is still catching up does not count. Each node's row gains these fields:
 
         - ``standing``: its membership state.
         - ``joining``: True if it does not vote.
@@ -336,10 +338,10 @@ def cluster_view(
     if node_id not in [node["id"] for node in nodes]:
         nodes.append(reports[node_id] or {})
     nodes.sort(key=lambda node: str(node["id"]))
-    leader = _find_leader(nodes)
+    leader = find_leader(nodes)
     commit = max((node["commit"] for node in nodes if node["reachable"]), default=0)
     progress_by_node = {} if leader is None else leader.get("copies") or {}
-    healthy_voters = 0
+    following_voters: set[str] = set()
     for node in nodes:
         # A node that is connected but did not respond in time may only be busy receiving the data that it lacks.
         is_disconnected = not node["reachable"] and _find_disconnect_reason(peer_states.get(node["id"], {})) is not None
@@ -357,7 +359,9 @@ def cluster_view(
         if node["reachable"]:
             node["lag"] = max(0, commit - node["applied"])
             follows_leader = leader is not None and node["leader"] == leader["id"] and node["term"] == leader["term"]
-            healthy_voters += follows_leader and "joining" not in node
+            if follows_leader and "joining" not in node:
+                following_voters.add(node["id"])
+    healthy_voters = len(following_voters.difference(list_catching_up(nodes)))
     return {
         "cluster": {
             "id": cluster_id.hex(),
@@ -438,12 +442,6 @@ def waiting_node(
         "revision": revision,
         "peers": {peer: state.copy() for peer, state in peer_states.items()},
     }
-
-
-def _find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
-    """Return the report of the leader with the highest term. A partitioned former leader may still claim the role."""
-    leaders = [node for node in nodes if node["reachable"] and node["role"] == "leader"]
-    return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
 def _unreachable_node(peer: PeerEntry, connection_state: PeerState, default_reason: str = NO_RESPONSE) -> NodeStatus:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, cast
 
 import typer
 
@@ -33,6 +33,7 @@ from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import legacy_text
+from tq.model.catch_up import find_leader, list_catching_up
 from tq.model.enums import MembershipStatus, RejectionKind, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
@@ -40,12 +41,14 @@ from tq.observability.node_diagnostics import (
     describe_tolerance,
     describe_vote_condition,
     find_corrupt_nodes,
+    find_node_problems,
     find_rejection,
     format_reason,
     get_removed_responder,
     is_down,
     list_newcomers,
 )
+from tq.util.quantities import format_bytes
 from tq.util.shell_quote import command as quote_command
 
 if TYPE_CHECKING:
@@ -104,6 +107,7 @@ def add(
         new = [node for node in change.nodes if node not in plan["members"] or node in leaving]
         unchanged = [node for node in change.nodes if node not in (*new, *replaced)]
         _check_running(status, unchanged)
+        change.warn_of_low_disk_space(status, corrupt)
         if change.print_plan(plan, dry_run):
             return
         for node in replaced:
@@ -120,13 +124,13 @@ def add(
         for node in corrupt:
             change.repair(node)
         voters = set(change.nodes) & set(plan["voters"])
-        # The command waits until these nodes are running. A node whose removal is only withdrawn may stay down.
+        # The command waits until these nodes have the data. A node whose removal is only withdrawn may stay down.
         must_run = [node for node in change.nodes if node in replaced or node not in leaving]
 
         def is_done(plan: Plan, status: ClusterStatus) -> bool:
             is_listed = set(change.nodes) <= set(plan["members"]) and voters <= set(plan["voters"])
             # ``plan["steps"]`` lists the changes of the voter set that are still to come.
-            return is_listed and not plan["steps"] and all(_is_usable(plan, status, node) for node in must_run)
+            return is_listed and not plan["steps"] and all(change.is_usable(plan, status, node) for node in must_run)
 
         plan, status = change.wait_until(is_done)
         for node in change.nodes:
@@ -193,6 +197,8 @@ class MembershipCommand:
         self._env = env
         self._client = client
         self._common = common
+        self._commit_index = 0  # The highest one in any status so far.
+        self._required_index: int | None = None  # The commit index when the current wait began.
 
     def wait_for_new_nodes(self) -> ClusterStatus:
         """Wait briefly until the cluster can reach all the nodes that are to be added, and return the latest cluster
@@ -231,9 +237,30 @@ class MembershipCommand:
         if self._common.output is not Format.TABLE:
             render.print_document(plan, self._common.output)
         else:
-            for line in _format_plan(plan, _list_unreachable(self._fetch_status()), dry_run):
+            for line in _format_plan(plan, self._fetch_status(), dry_run):
                 (echo if dry_run else print_message)(line)
         return dry_run
+
+    def warn_of_low_disk_space(self, status: ClusterStatus, corrupt: Collection[str]) -> None:
+        """Print a warning for each corrupt node that reports too little free space for a second copy of the data."""
+        for node in status["nodes"]:
+            if node["id"] not in corrupt or (free_bytes := node.get("disk_free_bytes")) is None:
+                continue
+            store_bytes = self._client.stats()["store"]["used_bytes"]
+            if free_bytes < store_bytes:
+                print_message(
+                    f"warning: {node['id']} has {format_bytes(free_bytes)} of free disk space, but a second copy of the "
+                    f"data needs about {format_bytes(store_bytes)}. Enlarge its disk first. Otherwise, the repair may "
+                    "stall until you move the lost-N subdirectory of its data directory to another disk"
+                )
+
+    def is_usable(self, plan: Plan, status: ClusterStatus, name: str) -> bool:
+        """Return whether a member has applied all that was committed before the wait. A voter must also keep up."""
+        node = next((node for node in status["nodes"] if node["id"] == name), None)
+        if node is None or not node["reachable"] or self._required_index is None:
+            return False
+        is_behind = bool(node["copy"]) or name in list_catching_up(status["nodes"])
+        return (node["applied"] or 0) >= self._required_index and not (is_behind and name in plan["voters"])
 
     def request(self, change: Callable[[str], object], nodes: Sequence[str]) -> None:
         """Call ``change``, which adds or removes one node, for each of ``nodes``.
@@ -255,11 +282,15 @@ class MembershipCommand:
         """Request the repair of a corrupt member, and wait until it has copied all data."""
 
         def is_repaired(plan: Plan, status: ClusterStatus) -> bool:
+            # A corrupt leader may have had to hand over to an old node, which accepts the request and does nothing.
+            leader = find_leader(status["nodes"])
+            if leader is not None and leader.get("corrupt_nodes") is None and node in find_corrupt_nodes(status):
+                _fail_unreported(node)
             # A node that restarts before it has moved its files returns with a directory that is not admitted yet.
             connections = [(member["peers"] or {}).get(node, {}) for member in status["nodes"]]
             if any(connection.get("refused_kind") == RejectionKind.EMPTY for connection in connections):
                 self._client.add_node(node)
-            return not plan["steps"] and _is_usable(plan, status, node) and node not in find_corrupt_nodes(status)
+            return not plan["steps"] and self.is_usable(plan, status, node) and node not in find_corrupt_nodes(status)
 
         self.request(self._client.add_node, [node])
         self.wait_until(is_repaired, repairing=node)
@@ -275,10 +306,13 @@ class MembershipCommand:
         progress messages. Ctrl-C exits the command, but does not stop the change.
         """
         report_at = self._env.now() + 2 * POLL_INTERVAL_S
+        self._required_index = None
         try:
             while True:
                 try:
                     plan, status = self._client.plan_nodes(), self._fetch_status()
+                    if self._required_index is None and status["cluster"].get("leader"):
+                        self._required_index = self._commit_index
                     if is_done(plan, status):
                         return plan, status
                     progress = _describe_progress(plan, status, repairing)
@@ -293,7 +327,9 @@ class MembershipCommand:
 
     def _fetch_status(self) -> ClusterStatus:
         """Fetch the cluster's status, and fill in any fields that older brokers omit."""
-        return normalize_status(self._client.cluster_status())
+        status = normalize_status(self._client.cluster_status())
+        self._commit_index = max([self._commit_index, *(node["commit"] or 0 for node in status["nodes"])])
+        return status
 
     def _retry(self, request: Callable[[], Any]) -> Any:
         """Repeat a request while the previous membership change is not yet committed."""
@@ -322,10 +358,7 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
     """Exit with an error if one of the existing ``members`` is down or corrupt, and adding it would change nothing."""
     for node in status["nodes"]:
         if node["id"] in members and node["id"] in find_corrupt_nodes(status):
-            fail(
-                f"cannot repair {node['id']}: the leader has no report of its corruption. Nothing was changed. If the "
-                "leader is older than 0.7.0, run `tq cluster transfer` to an upgraded node. Then try again"
-            )
+            _fail_unreported(node["id"])
         if node["id"] in members and is_down(node):
             fail(
                 f"cannot add {node['id']}: it is already a member, but cannot be reached "
@@ -334,13 +367,11 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
             )
 
 
-def _is_usable(plan: Plan, status: ClusterStatus, name: str) -> bool:
-    """Return whether the member ``name`` is running and, if it is a voter, has finished copying the cluster's data.
-
-    A voter adds no fault tolerance until it is up to date.
-    """
-    node = next((node for node in status["nodes"] if node["id"] == name), None)
-    return node is not None and not (is_down(node) or (node["copy"] and name in plan["voters"]))
+def _fail_unreported(name: str) -> NoReturn:
+    fail(
+        f"cannot repair {name}: the leader has no report of its corruption. Its data was not changed. If the leader is "
+        "older than 0.7.0, run `tq cluster transfer` to an upgraded node. Then try again"
+    )
 
 
 def _list_leaving(status: ClusterStatus) -> list[str]:
@@ -357,6 +388,11 @@ def _list_unreachable(status: ClusterStatus) -> list[str]:
     return [] if get_removed_responder(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
 
+def _list_unavailable(status: ClusterStatus) -> list[str]:
+    """Return the IDs of the members that add no fault tolerance, because they are unreachable or catching up."""
+    return [*_list_unreachable(status), *list_catching_up(status["nodes"])]
+
+
 def _list_future_voters(plan: Plan) -> list[str]:
     """Return the nodes that are not voters yet, but are in one of the voter sets that the change will pass through."""
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
@@ -367,13 +403,17 @@ def _describe_progress(plan: Plan, status: ClusterStatus, repairing: str | None)
     nodes = [] if get_removed_responder(status) else status["nodes"]
     if [node["id"] for node in nodes if is_down(node)] == [repairing]:
         # The members reject the old directory as a part of the repair, so the advice in that rejection does not apply.
-        return f"waiting for {repairing} to rejoin automatically. If it does not, check its broker's log"
+        return f"waiting for {repairing} to rejoin automatically. If it does not, check its broker's log and disk space"
     # ``node["copy"]`` has the progress of a node that is still copying the cluster's data.
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
     obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
-    obstacles += [
-        f"{id} needs a repair with `{quote_command('tq cluster add {}', id)}`" for id in find_corrupt_nodes(status)
-    ]
+    catching_up = list_catching_up(nodes)
+    obstacles += [f"{node['id']} is catching up" for node in nodes if node["id"] in catching_up and not node["copy"]]
+    for problem in find_node_problems(status):
+        if problem.code == "corrupt":
+            obstacles.append(f"{problem.about} has corrupt data: {problem.action} (`{problem.command}`)")
+        elif problem.code in ("snapshot", "disk", "slow_copy"):
+            obstacles.append(f"{problem}. To fix this, {problem.action}")
     if obstacles:
         return "; ".join(obstacles)
     for node in nodes:
@@ -410,18 +450,19 @@ def _describe_tolerance(plan: Plan, status: ClusterStatus) -> str:
     """
     if get_removed_responder(status):
         return ""
-    return f". The cluster {describe_tolerance(_count_tolerated_failures(plan['voters'], _list_unreachable(status)))}"
+    return f". The cluster {describe_tolerance(_count_tolerated_failures(plan['voters'], _list_unavailable(status)))}"
 
 
-def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
+def _format_plan(plan: Plan, status: ClusterStatus, dry_run: bool) -> Iterator[str]:
     """Yield the lines of a table that shows the number of voters and of tolerated failures for a membership change.
 
     The table has rows for now, during and after the change. ``plan["steps"]`` lists the successive voter sets of the
     change, and the "during" row shows the intermediate set that tolerates the fewest failures.
 
-    The nodes in ``down`` are unreachable, so they count as failures that have already happened. A node that is
-    rejoining with an empty data directory (``plan["replaced"]``) counts as available after the change.
+    Unreachable nodes count as failures that have already happened. A node that is catching up, or is rejoining with an
+    empty data directory (``plan["replaced"]``), counts as available after the change.
     """
+    down = _list_unreachable(status)
     down_afterwards = [node for node in down if node not in plan["replaced"]]
     *intermediate, final_voters = plan["steps"] or [plan["voters"]]
     weakest_voters = min(
@@ -429,7 +470,7 @@ def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
     )
     yield f"  {'stage':10}{'voters':>6}{'failures tolerated':>20}"
     for stage, voters, unavailable in (
-        ("now", plan["voters"], down),
+        ("now", plan["voters"], _list_unavailable(status)),
         ("during", weakest_voters, down),
         ("after", final_voters, down_afterwards),
     ):

@@ -37,6 +37,7 @@ from tq.cli.base import (
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.errors import TqError
+from tq.model.catch_up import list_catching_up
 from tq.model.enums import join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.protocol.addresses import parse_one
@@ -315,10 +316,15 @@ class RollingRestart:
     def _can_restart(self, node: NodeStatus) -> bool:
         """Return whether the cluster keeps its quorum without ``node``. A sole voter may always restart.
 
-        ``may_lose`` is the number of further voter failures that the cluster tolerates.
+        ``may_lose`` is the number of further voter failures that the cluster tolerates. It omits the voters that are
+        catching up, but a restart waits for those.
         """
         is_needed = node["reachable"] and node["id"] in self._voters
-        return not is_needed or len(self._voters) == 1 or self.status["may_lose"] > 0
+        if not is_needed or len(self._voters) == 1 or self.status["may_lose"] > 0:
+            return True
+        nodes, leader = self.status["nodes"], self.status["cluster"]["leader"]
+        following = [other for other in nodes if other["id"] in self._voters and other["leader"] == leader]
+        return bool(list_catching_up(nodes)) and 2 * (len(following) - 1) > len(self._voters)
 
     @property
     def _voters(self) -> list[str]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.unit.broker.rig import BrokerRig
 from tq.broker.stats.node_status import cluster_view
 from tq.config import PeerEntry
@@ -38,6 +40,20 @@ def test_five_nodes_tolerate_two_failures() -> None:
     assert view(*nodes[:4], size=5)["may_lose"] == 1
     assert view(*nodes[:3], size=5)["may_lose"] == 0
     assert view(*nodes[:2], size=5)["may_lose"] == 0
+
+
+@pytest.mark.parametrize(
+    ("leader", "applied", "tolerated"),
+    [
+        pytest.param({"catch_up_targets": {"n3": 80}}, 0, 0, id="copying the log"),
+        pytest.param({"catch_up_targets": {"n3": 80}}, 80, 1, id="caught up since the leader's report"),
+        pytest.param({"catch_up_targets": {"n3": 95}}, 90, 1, id="lacks only uncommitted entries"),
+        pytest.param({"raft": {"base_index": 50}}, 49, 0, id="needs a snapshot"),
+        pytest.param({"raft": {"base_index": 50}, "catch_up_targets": {}}, 70, 1, id="follows a busy leader"),
+    ],
+)
+def test_only_voters_with_the_data_count(leader: dict[str, Any], applied: int, tolerated: int) -> None:
+    assert view(node("n1", "leader", **leader), node("n2"), node("n3", applied=applied))["may_lose"] == tolerated
 
 
 def test_node_being_rebuilt_does_not_count() -> None:

@@ -306,3 +306,65 @@ def test_add_warns_of_a_wrong_client_address(responder: str) -> None:
     cluster.status = by_address  # type: ignore[method-assign]
     result = cluster.run("add", "d", "--yes")
     assert (result.exit_code, "d:1" in result.stderr) == (0, responder != "this cluster")
+
+
+LEADER = {"role": "leader", "term": 3, "commit": 900, "applied": 900, "corrupt_nodes": {}}
+EMPTY = {"commit": 0, "applied": 0, "lag": 900}
+
+
+class CopyingCluster(Cluster):
+    """A busy cluster in which one node gets the data after seven seconds. The leader never reports its progress."""
+
+    def __init__(self, name: str, *steps: str) -> None:
+        super().__init__("abc", *steps)
+        self.name = name
+        self.fields = {"a": dict(LEADER), "e": {"applied": 900}, name: dict(EMPTY)}
+
+    def pause(self, seconds: float) -> None:
+        super().pause(seconds)
+        if self.requests:
+            commit = self.fields["a"]["commit"] + 10
+            self.fields["a"] |= {"commit": commit, "corrupt_nodes": {}}
+            if self.time > self.requested_at + 7:
+                self.fields[self.name] = {"applied": commit - 5, "lag": 5}
+
+
+@pytest.mark.parametrize("kind", ["voter", "standby", "empty", "corrupt"])
+def test_add_succeeds_only_when_the_node_has_the_data(kind: str) -> None:
+    names = {"voter": "de", "standby": "d"}.get(kind, "b")
+    cluster = CopyingCluster(names[0], *(["abcd", "abcde"] if kind == "voter" else []))
+    cluster.emptied = ["b"] if names == "b" else []
+    if kind == "corrupt":
+        cluster.fields["a"]["corrupt_nodes"] = {"b": "wrong checksum"}
+    assert cluster.run("add", *names, "--yes").exit_code == 0
+    assert 7 < cluster.time - cluster.requested_at < 8
+
+
+def test_progress_reports_why_a_node_rejects_its_snapshot() -> None:
+    cluster = CopyingCluster("d")
+    cluster.fields["d"]["snapshot_refused"] = "only 20 bytes are free"
+    assert "only 20 bytes are free" in cluster.run("add", "d", "--yes").stderr
+
+
+@pytest.mark.parametrize(("free_bytes", "warns"), [(20, True), (40, False)])
+def test_repair_warns_in_advance_if_a_second_copy_does_not_fit(free_bytes: int, warns: bool) -> None:
+    cluster = Cluster()
+    cluster.emptied = ["b"]
+    cluster.fields["b"] = {"reachable": True, "corrupt_nodes": {"b": "wrong checksum"}, "disk_free_bytes": free_bytes}
+    client = FakeClient(cluster_status=cluster.status, plan_nodes=cluster.plan, stats={"store": {"used_bytes": 30}})
+    result = run(client, "cluster", "add", "b", "--dry-run")
+    assert (result.exit_code, "warning" in result.stderr) == (0, warns)
+
+
+def test_repair_fails_if_an_old_node_has_become_the_leader() -> None:
+    cluster = Cluster()
+    cluster.emptied = ["b"]
+    cluster.fields = {"a": LEADER | {"corrupt_nodes": None}, "b": {"corrupt_nodes": {"b": "wrong checksum"}}}
+    result = cluster.run("add", "b", "--yes")
+    assert (result.exit_code, "tq cluster transfer" in result.stderr) == (1, True)
+
+
+def test_another_voter_without_data_reduces_the_reported_tolerance() -> None:
+    cluster = Cluster()
+    cluster.fields = {"a": LEADER | {"catch_up_targets": {"c": 900}}, "c": EMPTY}
+    assert "cannot tolerate" in cluster.run("add", "a").stderr

@@ -118,6 +118,22 @@ def test_no_node_restarts_while_another_lags() -> None:
     assert cluster.run("--yes").exit_code == 0
 
 
+def test_roll_waits_for_a_voter_that_adds_no_fault_tolerance_yet() -> None:
+    class CatchingUp(Cluster):
+        def status(self) -> dict[str, Any]:
+            status = super().status()
+            if self.is_level("n3"):
+                return status
+            assert not self.asked
+            status["nodes"][0] |= {"role": "leader", "catch_up_targets": {"n3": 900}}
+            status["nodes"][2]["applied"] = 400
+            return status | {"may_lose": 0}
+
+    cluster = CatchingUp()
+    cluster.nodes["n3"]["level_at"] = NOW + 30
+    assert cluster.run("--yes").exit_code == 0
+
+
 def test_roll_waits_until_all_nodes_follow_the_leader() -> None:
     cluster = Cluster()
     cluster.nodes["n2"]["started"] = NOW
