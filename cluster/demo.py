@@ -9,6 +9,7 @@ that you can explore the web UI. The demo removes all of its processes and files
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 import sysconfig
@@ -20,6 +21,7 @@ from pathlib import Path
 from cluster.demo_tasks import app, count, report, total
 from cluster.up import find_web_url
 from tq import Client, TaskFailed, group
+from tq.bench.environment import ACCESS_VARIABLES
 from tq.bench.processes import (
     Broker,
     Process,
@@ -62,6 +64,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     options = parser.parse_args(argv)
     interrupt_on_sigterm()
+    for variable in ACCESS_VARIABLES:
+        os.environ.pop(variable, None)
     library = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(path for path in library.rglob("*.py") if "site-packages" not in path.parts)[: options.files]
     with Sandbox("tq-demo-") as sandbox:

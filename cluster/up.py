@@ -34,6 +34,7 @@ from cluster import spec
 from cluster.proxy_process import ProxyState
 from cluster.spec import ClusterSpec
 from tq import Client
+from tq.bench.environment import without_identity
 from tq.bench.processes import TQ_COMMAND, defer_signals
 from tq.errors import ConfigError, TqError
 
@@ -84,7 +85,12 @@ class DetachedProcess:
         # Delay Ctrl-C until the pid file is written, so that the new process can always be found and stopped.
         with self.log.open("ab") as log, defer_signals():
             self._child = subprocess.Popen(
-                self._argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                self._argv,
+                env=without_identity(os.environ),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
             self._pid_file.write_text(f"{self._child.pid}\n")
         return self._child.pid

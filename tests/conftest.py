@@ -16,6 +16,7 @@ from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
 from tq.bench import processes
+from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 
 FIRST_MODULES = (
     "tests/integration/cluster/tools/test_torture.py",
@@ -38,6 +39,9 @@ clear_tq_variables()
 def pytest_configure(config: pytest.Config) -> None:
     # A shell starts background jobs with SIGINT ignored, and children inherit that. Some tests send SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The developer's shell may describe a real broker, whose data directory and credentials no test may use.
+    for variable in {*os.environ}.difference(without_deployment(os.environ)).union(ACCESS_VARIABLES):
+        os.environ.pop(variable, None)
     # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
     os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
     config.addinivalue_line("markers", "release: runs in `make test-release` instead of CI")

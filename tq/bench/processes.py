@@ -29,6 +29,7 @@ from types import FrameType, TracebackType
 from typing import IO, Any, Self
 
 from tq import portability
+from tq.bench.environment import without_deployment
 from tq.system import RealRandom
 
 TQ_COMMAND = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
@@ -174,6 +175,7 @@ class Broker(Process):
         merged = {"http": {"listen": ""}, **settings, "node": {**node, **settings.get("node", {})}}
         config.write_text(render_toml({key: value for key, value in merged.items() if value}), "utf-8")
         super().__init__(name, [*TQ_COMMAND, "broker", "--config", str(config)], folder)
+        self.environ = without_deployment(self.environ)
 
     def start_ready(self, timeout: float = READY_SECONDS_MAX) -> float:
         """Start the broker, wait until it is ready, and return the seconds that took. Raises ``ProcessFailed``."""

@@ -15,12 +15,11 @@ from pathlib import Path
 import attrs
 
 from tq.bench import host_info, report
+from tq.bench.environment import ACCESS_VARIABLES
 from tq.bench.measurements import Measurement
 from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
 from tq.bench.scenarios import FULL, ON_REQUEST_ONLY, ONE_NODE_ONLY, QUICK, SCENARIOS, SEPARATE_TABLES, Scale
 from tq.errors import TqError
-
-ACCESS_VARIABLES = ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")
 
 
 def main(arguments: list[str]) -> int:
@@ -33,7 +32,7 @@ def main(arguments: list[str]) -> int:
         return int(end.code or 0)
     interrupt_on_sigterm()
     for variable in ACCESS_VARIABLES:
-        os.environ.pop(variable, None)  # These credentials are for the user's cluster, not the benchmark's.
+        os.environ.pop(variable, None)
     skipped = ON_REQUEST_ONLY if options.nodes == 1 else (*ON_REQUEST_ONLY, *ONE_NODE_ONLY)
     names = options.scenarios or [name for name in SCENARIOS if name not in skipped]
     if "strangers" in names:

@@ -241,3 +241,12 @@ def test_three_toml_has_the_documented_ports() -> None:
     assert [node.listen for node in nodes] == ["127.0.0.1:7379", "127.0.0.1:7389", "127.0.0.1:7399"]
     assert [node.peer_listen for node in nodes] == ["127.0.0.1:7380", "127.0.0.1:7390", "127.0.0.1:7400"]
     assert [node.metrics_listen for node in nodes] == ["127.0.0.1:9091", "127.0.0.1:9092", "127.0.0.1:9093"]
+
+
+def test_cluster_ignores_the_identity_of_a_real_broker(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = file.parent / "real"
+    monkeypatch.setenv("TQ_NODE__ID", "tq-0")
+    monkeypatch.setenv("TQ_NODE__DATA_DIR", str(real))
+    monkeypatch.setenv("TQ_CLUSTER__BOOTSTRAP", "false")
+    run_successfully("up", file, "--background")
+    assert not real.exists()

@@ -55,7 +55,8 @@ def test_demo_survives_its_kills_and_prints_correct_totals() -> None:
 
 
 def test_ctrl_c_ends_child_processes_and_removes_the_directory(tmp_path: Path) -> None:
-    environ = {**os.environ, "TMPDIR": str(tmp_path)}
+    deployment = {"TQ_NODE__DATA_DIR": str(tmp_path / "real"), "TQ_CA_FILE": "real.pem"}  # The demo ignores these.
+    environ = {**os.environ, **deployment, "TMPDIR": str(tmp_path)}
     demo = subprocess.Popen(DEMO, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ)
     try:
         assert demo.stdout is not None
