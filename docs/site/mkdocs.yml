@@ -100,6 +100,7 @@ nav:
   - Releases:
       - docs/releases/changelog.md
       - docs/releases/upgrading.md
+      - docs/releases/earlier-upgrades.md
       - docs/releases/compatibility.md
       - docs/releases/renamed-log-events.md
   - Internals:
