@@ -42,11 +42,12 @@ class Reason(enum.IntEnum):
     UNANSWERED = 22  # Waiting: it is a promise that has not been completed yet.
     ASLEEP = 21  # Waiting: it is suspended until tasks or groups finish, or until a timer fires.
     DIVERGED = 23  # Waiting: it is paused, because its code no longer matches its step history.
+    CLEANUP = 24  # Waiting: it has failed or was cancelled, and finishes after its children and compensations.
 
 
 NO_FAILURE: Final = frozenset({Reason.UNNEEDED, Reason.REPLACED})
 """Reasons that do not count as failures. They do not fail a group, and such a task is retried only by its ID."""
-SUSPENDED_REASONS: Final = frozenset({Reason.ASLEEP, Reason.DIVERGED})
+SUSPENDED_REASONS: Final = frozenset({Reason.ASLEEP, Reason.DIVERGED, Reason.CLEANUP})
 """Reasons for which a task that has already run is waiting. It does not count toward its queue's length."""
 IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
 """Reasons for which a dead task's compensations run immediately, as they do after a cancellation."""

@@ -41,7 +41,7 @@ from tq.errors import (
     Unsupported,
     from_wire,
 )
-from tq.model import failure_facts
+from tq.model import cleanup_rows, failure_facts
 from tq.model.named_limits import SNOOZE_ERRORS_FEATURE
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
@@ -157,6 +157,7 @@ class WorkerCore:
             self._start_move,
         )
         self.attempts.values = self.side_channel.values
+        self.side_channel.on_ordered_steps = self.attempts.cleanup_warnings.check_steps
         self.attempts.missing_options = MissingOptions(settings.manifest, self._log_event)
         self.side_channel.limits.declare = self._declarations.add_limits
         self._reporter = OutcomeReporter(self._reports, self.attempts, self.statistics, self._next_rid, self._log_event)
@@ -195,6 +196,7 @@ class WorkerCore:
         self.side_channel.limits.supports_errors = SNOOZE_ERRORS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._feature_check.on_connected(hello, now_ms)
+        self.attempts.cleanup_warnings.is_supported = not self._feature_check.lacks(cleanup_rows.FEATURE)
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features

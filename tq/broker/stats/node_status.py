@@ -19,7 +19,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
-from tq.model import failure_facts, manifest
+from tq.model import cleanup_rows, failure_facts, manifest
 from tq.model.catch_up import find_leader, list_catching_up
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
@@ -43,6 +43,7 @@ from tq.protocol.peer import ALONE
 from tq.statemachine.commands import Remember
 from tq.statemachine.log_formats import (
     BATCHES_FORMAT,
+    CLEANUP_FORMAT,
     DURABLE_FORMAT,
     FAILURE_FACTS_FORMAT,
     HOOKS_FORMAT,
@@ -134,6 +135,7 @@ class StatusReporter:
             "values": VALUES_FORMAT,
             "batches": BATCHES_FORMAT,
             manifest.FEATURE: MANIFESTS_FORMAT,
+            cleanup_rows.FEATURE: CLEANUP_FORMAT,
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use these features unasked, so they must not be what raises the format and rules out a downgrade.

@@ -33,7 +33,7 @@ from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import truncate_error, unpack_error
 from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
-from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
+from tq.statemachine.durable import cleanup_record, continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import adoption, charges, key_limits, queue_limits, step_requests, task_limits
 from tq.statemachine.log_formats import LIMITED_PREFETCH_FORMAT
@@ -276,11 +276,12 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     if kind == history.RELEASED:  # The task's batch was halved, so only the error was recorded.
         return True
     # After a later attempt or a cancellation, the task's reason and due time no longer reflect this failure.
-    if not is_latest_attempt or task.state is State.CANCELLED:
+    state, reason = cleanup_record.read_outcome(ctx.txn, task)
+    if not is_latest_attempt or state is State.CANCELLED:
         return True
     # The report and the task must agree on why the failure is permanent. Reasons that no worker can report count as
     # none.
-    if _final_reason(body) != (task.reason if task.reason in _WORKER_REASONS else Reason.NONE):
+    if _final_reason(body) != (reason if reason in _WORKER_REASONS else Reason.NONE):
         return False
     if delay_ms is None:
         return True

@@ -10,15 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from tq.errors import TqError
+from tq.errors import StaleFence, TqError
 from tq.model.task_spec import parse_each
 from tq.statemachine.access.scoped_submit import submit_scoped
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SignalFromTask, SubmitChildren
-from tq.statemachine.durable import references, signals
+from tq.statemachine.durable import cleanup_record, references, signals
 
 
 def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
+    # A request that was delayed until after the cleanup began would create a child that nothing cancels.
+    if cleanup_record.read(ctx.txn, command.parent) is not None:
+        return StaleFence(f"cannot submit a child of task {command.parent.hex()}, because its cleanup has started")
     response: Any = submit_scoped(ctx, command)
     if not isinstance(response, TqError):
         task_items, group_items = response if command.groups else (response, [])

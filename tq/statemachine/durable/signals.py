@@ -19,7 +19,7 @@ from typing import Any
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, QueueFull, TqError, from_wire
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, SubmitOutcome
+from tq.model.enums import FINAL_STATES, Reason, SubmitOutcome
 from tq.model.task_spec import UNIQUE_PENDING, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, Signal, Submit
@@ -210,6 +210,8 @@ def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:
         return _receiver_changed_error()
     if task.state in FINAL_STATES:
         return InvalidState(f"cannot send a signal to task {task.id.hex()}: it is already {task.state.name.lower()}")
+    if task.reason == Reason.CLEANUP:
+        return InvalidState(f"cannot send a signal to task {task.id.hex()}: it has stopped, and is cleaning up")
     # A task with a fencing token has run, so it cannot be a promise and its spec need not be read.
     if not task.fence and read_spec(ctx, task.id).promise:
         return InvalidState(f"cannot send a signal to {task.id.hex()}: it is a promise. Complete it instead")

@@ -30,7 +30,7 @@ def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
         return DurableStatus.QUEUED
     suspension = suspension_record.read(txn, task.id) if suspension_record.is_suspended(task) else None
     if suspension is None:
-        # The function has returned another task, and this task is waiting to take over that task's result.
+        # The task is cleaning up, or is waiting to take over the result of a task that its function has returned.
         return DurableStatus.WAITING
     headers = txn.get_many(Table.TASKS, suspension.ids[:_AWAITED_CHECKED_MAX])
     if any(t.reason_of(raw) == Reason.UNANSWERED for raw in headers.values()):

@@ -12,10 +12,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.model.enums import FINAL_STATES, State
+from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
-from tq.statemachine.limits import key_limit_record, key_limits
+from tq.statemachine.durable import awaited_children
+from tq.statemachine.limits import borrowed_keys, key_limit_record, key_limits
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import dependency_edges, group
@@ -33,11 +34,14 @@ class DeadlockDetector:
     ``waiters`` holds the item itself and everything that waits for it.
     """
 
-    def __init__(self, txn: ReadTxn, id: bytes) -> None:
+    def __init__(self, txn: ReadTxn, id: bytes, *, includes_running_parents: bool = False) -> None:
         """Find the *waiters*: the task or group ``id``, and all unfinished tasks and groups that wait for it.
 
         A group waits for its members, and a task waits for its dependencies. Indirect waiters are included, up to
         ``VISITS_MAX``. If ``id`` waited for any of them, it would wait for itself.
+
+        A task in cleanup waits for all the children that it has awaited. With ``includes_running_parents``, it counts
+        before its cleanup too, because the broker cannot see the waits of a running task.
         """
         self._txn = txn
         self.waiters: set[bytes] = set()
@@ -56,6 +60,10 @@ class DeadlockDetector:
             if item.member is not None:
                 remaining.append(item.member.group)
             remaining += [child.id for child in dependency_edges.iter_children(txn, current, VISITS_MAX)]
+            if (parent := awaited_children.find_parent(txn, current)) is not None:
+                _state, reason = dependency_edges.read_state(txn, parent)
+                if includes_running_parents or reason == Reason.CLEANUP:
+                    remaining.append(parent)
 
     def find_deadlock(self, *ids: bytes) -> stored_text.Message | None:
         """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None.
@@ -82,7 +90,10 @@ class DeadlockDetector:
                 remaining += [parent for parent, _ in dependency_edges.unresolved_edges(self._txn, item)]
             # Only a task with the flag ``LIMITED`` can have an order key, so the others need not be read and parsed.
             key = parse(self._txn.get(Table.SPECS, current) or b"").order_key if item.flags & t.LIMITED else None
-            holder = None if key is None else self.find_holder(item.queue, key)
+            if item.limits is not None and borrowed_keys.is_borrowed(item.limits):
+                holder = self.order_key_holders.get(item.limits.order)
+            else:
+                holder = self.find_holder(item.queue, key)
             if holder is not None:
                 return _order_key_held(current, key, holder)
             # The key's holder is not one of the waiters, but the task waits for it, so the search continues there.

@@ -26,7 +26,7 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_NAMES, ON_SUCCESS
 from tq.statemachine import stored_text
-from tq.statemachine.durable import suspension_record, undo
+from tq.statemachine.durable import cleanup_record, suspension_record, undo
 from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -137,6 +137,9 @@ def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     if suspension_record.is_suspended(task):
         suspension = suspension_record.read(txn, task.id)
         edges = [] if suspension is None else [(id, ON_DONE) for id in suspension.ids]
+    elif task.reason == Reason.CLEANUP:
+        awaited = cleanup_record.must_read(txn, task.id).awaited
+        edges = [(awaited, ON_DONE)] if awaited else []
     else:
         # A task delegates by returning another task as its result. The first item of `delegated` is that task's ID.
         delegated = inputs.read_delegate(txn, task.id)
