@@ -15,6 +15,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "docs"
 LINK = re.compile(r"\]\(([^)#:\s]+)(?:#[^)\s]*)?\)")
+API_PAGES = Path("docs", "reference", "api")
+API_ENTRY = re.compile(r"^- \[`(tq\.[\w.]+)`.*$", re.MULTILINE)
 CONTENTS_ROW = re.compile(r"\| \[(?P<title>.+?)\]\((?P<path>.+?)\) \| (?P<topics>.+) \|")
 
 
@@ -24,6 +26,12 @@ def site_files() -> set[Path]:
     pages = [page for page in pages if not any(part.startswith(".") for part in page.relative_to(ROOT).parts)]
     linked = {(page.parent / target).resolve() for page in pages for target in LINK.findall(page.read_text("utf-8"))}
     return {*pages, *(path for path in linked if path.is_file() and path.is_relative_to(ROOT))}
+
+
+def expand_api_entries() -> None:
+    """Replace each summary in the copied API pages with the directive that renders its signature and docstring."""
+    for page in (BUILD / "pages" / API_PAGES).glob("*.md"):
+        page.write_text(API_ENTRY.sub(r"::: \1\n", page.read_text("utf-8")), "utf-8")
 
 
 def write_llms_index(site: Path) -> None:
@@ -36,6 +44,7 @@ def write_llms_index(site: Path) -> None:
         elif row := CONTENTS_ROW.fullmatch(line):
             lines.append(f"- [{row['title']}](docs/{row['path']}): {row['topics']}")
     shutil.copytree(BUILD / "pages", site, dirs_exist_ok=True)
+    shutil.copytree(ROOT / API_PAGES, site / API_PAGES, dirs_exist_ok=True)  # The directives mean nothing as Markdown.
     (site / "llms.txt").write_text("\n".join(lines) + "\n", "utf-8")
 
 
@@ -46,6 +55,7 @@ def main() -> int:
         copy = BUILD / "pages" / source.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, copy)
+    expand_api_entries()
     config = shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
     # In strict mode, a link to a missing page or anchor fails the build.
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--config-file", config]

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import inspect
 import re
-from pathlib import Path
 from pkgutil import resolve_name
 
 import tq
+from tests.tools.docs.api_reference import ENTRY, PAGES, update
 from tq import testing
 from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
-PAGES = sorted((Path(__file__).parents[2] / "docs" / "reference" / "api").glob("*.md"))
-ENTRIES = [entry for page in PAGES for entry in re.findall(r"^::: (\S+)$", page.read_text("utf-8"), re.MULTILINE)]
+ENTRIES = [entry for page in PAGES for entry in ENTRY.findall(page.read_text("utf-8"))]
+
+
+def test_summaries_and_links_are_current() -> None:
+    for page in PAGES:
+        assert page.read_text("utf-8") == update(page.read_text("utf-8")), "run `make pages`"
 
 
 def test_every_public_name_has_one_entry() -> None:
