@@ -113,7 +113,7 @@ class Keepalive:
 
     def __init__(self, ping_after_ms: int) -> None:
         """``ping_after_ms`` is how long a broker that owes a reply may stay silent before it is pinged."""
-        self.ping_after_ms = self._initial_ping_after_ms = ping_after_ms
+        self.ping_after_ms = self.initial_ping_after_ms = ping_after_ms
         self._patient_until_ms = 0
         self.is_polling = False  # Whether only long polls are in flight, so that silence is expected.
         self.silent_since_ms = 0  # When data last arrived, or when the broker began to owe a reply if that is later.
@@ -128,12 +128,20 @@ class Keepalive:
         self.ping_sent_ms = None
         self.is_after_long_idle = False
         if now_ms >= self._patient_until_ms:
-            self.ping_after_ms = self._initial_ping_after_ms
+            self.ping_after_ms = self.initial_ping_after_ms
 
     def on_abandoned(self, now_ms: int) -> None:
         """Tolerate twice the silence for a while. The broker may only be busy, and each resend adds to its load."""
         self.ping_after_ms = min(2 * self.ping_after_ms, PING_AFTER_MS)
         self._patient_until_ms = now_ms + PATIENCE_MS
+
+    def fit_timeout(self, timeout_ms: int) -> None:
+        """Shorten the tolerated silence, so that a request keeps half of its timeout for another broker.
+
+        The first doubling stays, because requests with short timeouts would otherwise multiply an overload.
+        """
+        fitting_ms = timeout_ms // 2 // (1 + PING_TIMEOUT_FACTOR)
+        self.ping_after_ms = min(self.ping_after_ms, max(fitting_ms, 2 * self.initial_ping_after_ms))
 
     def on_busy(self, now_ms: int) -> None:
         """Record that a request was sent while no reply was due, so that the broker's silence counts from now.

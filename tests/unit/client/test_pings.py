@@ -71,3 +71,22 @@ def test_new_call_of_a_waiting_client_fails_over_quickly(rig, call):
     answer_pings(rig, 10_000)
     call(rig)
     assert freeze(rig) == 1_200
+
+
+@pytest.mark.parametrize(("timeout_ms", "silence_ms"), [(4_800, 2_400), (9_600, 4_800), (30_000, 15_000)])
+def test_call_keeps_half_of_its_timeout_after_repeated_failovers(rig, timeout_ms, silence_ms):
+    submit(rig)
+    rig.connect()
+    for _ in range(5):
+        freeze(rig)
+    for _ in range(3):
+        rig.ping(rig.clock.monotonic_ms() + timeout_ms)
+        assert freeze(rig) == silence_ms
+
+
+def test_short_timeouts_do_not_bring_back_frequent_resends(rig):
+    submit(rig)
+    rig.connect()
+    freeze(rig)
+    rig.ping(rig.clock.monotonic_ms() + 500)
+    assert freeze(rig) == 2_400

@@ -259,7 +259,8 @@ class AsyncDriver(AsyncRunner):
                         case Wait(until_ms):
                             # New calls do not wake this task, so it checks periodically whether the broker has gone
                             # silent.
-                            wakeup_ms = min(wakeup_ms, self._clock.monotonic_ms() + self._core.keepalive.ping_after_ms)
+                            check_ms = self._clock.monotonic_ms() + self._core.keepalive.initial_ping_after_ms
+                            wakeup_ms = min(wakeup_ms, check_ms)
                             await self._wait(wakeup_ms if until_ms is None else min(wakeup_ms, until_ms))
 
     def _expire_calls(self) -> float:
