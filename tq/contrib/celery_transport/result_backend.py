@@ -129,12 +129,27 @@ class Results(KeyValueStoreBackend):
         rank, which is higher for final states, and the store never replaces a value of a higher rank. If a finished
         task really starts again, its final state is removed first, so that STARTED can be stored.
         """
+        if state not in states.READY_STATES and state != states.STARTED and self._has_valid_notice_state(key):
+            return
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
         rank = LOWEST_RANK if self._local.is_inferable else RANKS.get(state, LOWEST_RANK)
         changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, rank)]
         if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
             changes.insert(0, ("remove", key, None, 0))
         self.client.update_key_values(changes)
+
+    def _has_valid_notice_state(self, key: str) -> bool:
+        """Return whether a notice has stored this key's state, which no rank protects from late progress reports."""
+        meta = self._local.notice_state
+        if meta is None or self.get_key_for_task(meta["task_id"]) != key:
+            return False
+        return bool(_drop_outdated(self.client, {key: meta}))
+
+    def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
+        """Read a task's stored state. Celery does so before each write, which saves ``_set_with_state`` a request."""
+        meta: dict[str, Any] = super()._get_task_meta_for(task_id)
+        self._local.notice_state = meta if ENDING_KEY in meta else None
+        return meta
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
@@ -585,6 +600,7 @@ class ThreadState(threading.local):
         last_stored_id: The last task whose final state this thread has stored.
         is_inferable: Whether the state that this thread is storing can also be inferred from the tq task. Such a state
             has the lowest rank, so that the task's progress replaces it after ``tq retry``.
+        notice_state: The state that this thread has last read, if a notice stored it.
         chord_position: The member's position among the finished members of its chord.
         chord_only_results: The results that members have stored only for this chord, by task ID.
         prefetched_states: The states by task ID, while ``Results.reading_ahead`` is active.
@@ -594,6 +610,7 @@ class ThreadState(threading.local):
 
     last_stored_id: str | None = None
     is_inferable: bool = False
+    notice_state: dict[str, Any] | None = None
     chord_position: int = 0
     failed_id: str | None = None
     on_message: Callable[[dict[str, Any]], object] | None = None

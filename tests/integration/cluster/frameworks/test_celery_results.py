@@ -180,6 +180,19 @@ def test_state_from_a_notice_follows_the_task(app: Celery, client: Client, queue
     assert app.AsyncResult(id).state == states.REVOKED
 
 
+@pytest.mark.parametrize(("state", "result"), [("PROGRESS", {"done": 1}), (states.RETRY, ValueError("later"))])
+def test_late_write_keeps_the_state_from_a_notice(
+    app: Celery, client: Client, queue: str, state: str, result: Any
+) -> None:
+    id = app.send_task("add", queue=queue).id
+    client.cancel(id)
+    handle_next_notice(app, client, queue)
+    app.backend.store_result(id, result, state)
+    client.purge(id)
+    app.backend.store_result(id, result, state)
+    assert app.AsyncResult(id).state == states.REVOKED
+
+
 def test_retried_task_reports_progress_after_its_notice(app: Celery, client: Client, queue: str) -> None:
     id = app.send_task("add", queue=queue).id
     client.cancel(id)
