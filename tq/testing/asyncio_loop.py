@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from tq.model.enums import FAIL
-from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
@@ -74,7 +71,6 @@ class AsyncioLoop(HandoffLoop):
             if not attempt.context.cancelled:
                 # ``ainvoke`` turns every exception into an outcome, except the cancellation class that is passed to it.
                 outcome = await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
-                _report_shared_pool(attempt, outcome)
         except asyncio.CancelledError:
             outcome = STOPPED_OUTCOME
         finally:
@@ -89,18 +85,6 @@ class AsyncioLoop(HandoffLoop):
 
     def _shut_down(self) -> None:
         self._closed.set()
-
-
-def _report_shared_pool(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-    """Explain the plain ``RuntimeError`` that asyncio raises in asyncpg for a connection of another event loop."""
-    error = FailureBody.decode(outcome.body).error if outcome.kind == FAIL else None
-    if error is not None and error.type == "RuntimeError" and "asyncpg" in error.traceback:
-        logging.getLogger("tq.testing").warning(
-            "tq: task %s failed in asyncpg, probably because it shares a connection pool with the test or a route. The "
-            "test broker has its own event loop, and a connection works only on the loop that opened it. In tests, "
-            "create SQLAlchemy's engine with `poolclass=NullPool`, or give the tasks their own pool.",
-            attempt.context.type,
-        )
 
 
 class VirtualEventLoop(asyncio.SelectorEventLoop):

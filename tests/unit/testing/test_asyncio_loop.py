@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import closing
 
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
-from tq import Context, Retry
+from tq import Context
 from tq.testing import cluster, loop_handoff, memory_broker
 from tq.worker.handlers import Handlers
 
@@ -115,18 +114,3 @@ def test_end_of_simulation_cancels_handlers() -> None:
         broker.advance(1)
     assert call_log.entries == [("doze", b"1000"), ("cancelled", b"1000")]
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("tq-testing")]
-
-
-@pytest.mark.parametrize(("path", "warned"), [("asyncpg/connection.py", [("query",)]), ("other.py", [])])
-def test_connection_of_another_loop_is_explained(caplog: pytest.LogCaptureFixture, path: str, warned: list) -> None:
-    registry, other_loop = Handlers(), asyncio.new_event_loop()
-
-    async def query(payload: bytes, ctx: Context) -> None:
-        await other_loop.create_future()
-
-    query.__code__ = query.__code__.replace(co_filename=path)
-    registry.handler("query", executor="asyncio")(query)
-    with closing(other_loop), memory_broker() as broker:
-        broker.worker(registry)
-        broker.client.wait(broker.client.submit("query", b"", retry=Retry(max_attempts=1)).id)
-    assert [record.args for record in caplog.records if record.name == "tq.testing"] == warned
