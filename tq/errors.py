@@ -36,7 +36,8 @@ class TqError(Exception):
         retry_after: The suggested number of seconds to wait before retrying, or None.
         leader: The client address of the node to contact instead, or None.
         detail: Machine-readable details, such as ``field``, ``value`` and ``bound``. The message is complete without
-            them.
+            them. If ``sent`` is true, the request may have been applied, whatever the error's class. A rejection then
+            lists the IDs of the affected tasks in ``ids``.
     """
 
     code: ClassVar[str] = "INTERNAL"

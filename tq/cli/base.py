@@ -474,7 +474,7 @@ def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]
     returned.
     """
     name, requirement = _find_rejected_parameter(error, arguments), str(error.detail.get("bound"))
-    if not name:
+    if not name or error.detail.get("sent"):
         return error.message
     argument = arguments[name]
     limits_ms = error.detail.get("range") or legacy_text.read_range(requirement)
@@ -518,7 +518,7 @@ def format_error(error: errors.TqError, arguments: Mapping[str, Any] | None = No
         text += "\nThe cluster keeps only the ID of a purged task."
     elif isinstance(error, errors.WaitTimeout):
         text += "\nCheck the task with `tq status ID` or `tq explain ID`."
-    elif error.retry_after is not None:
+    elif error.retry_after is not None and not error.detail.get("sent"):
         text += f"\nTry again in {error.retry_after:g} s."
     return text
 

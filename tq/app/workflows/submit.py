@@ -24,7 +24,8 @@ from tq.client.operations.outbox import current_outbox
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
-from tq.errors import BatchRefused, Conflict, TqError
+from tq.client.unknown_outcome import is_outcome_unknown
+from tq.errors import BatchRefused, BrokerUnavailable, Conflict, TqError
 from tq.verdicts import Stopped
 from tq.worker.attempts.own_group import AttemptRef
 
@@ -90,6 +91,8 @@ def submit_nodes(
             if is_duplicate is None:
                 # An interrupted request may have reached the broker. An outbox discards the earlier batches itself.
                 may_be_partly_submitted = bool(outcomes) or isinstance(error, Stopped)
+                if isinstance(error, TqError) and not isinstance(error, BrokerUnavailable) and next_index < node_count:
+                    may_be_partly_submitted |= is_outcome_unknown(error)  # Only a resent copy was rejected.
                 if may_be_partly_submitted and current_outbox() is None:
                     sent_indexes = {*range(next_index), *created_groups, *batch.groups} - {callers_group}
                     yield from _cancel_partial_submission(app, nodes, ids, sent_indexes)

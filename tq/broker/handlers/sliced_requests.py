@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.broker.core.deferred_replies import ResultCallback
-from tq.errors import Backpressure, TqError, from_wire
+from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, from_wire
 
 SLICES_MAX: Final = 256  # Tasks that remain after this many slices keep their BACKPRESSURE error.
 
@@ -39,6 +39,8 @@ class _SlicedRequest:
         self._propose(operation, ids, partial(self._on_applied, operation, positions, number))
 
     def _on_applied(self, operation: bytes, positions: list[int], number: int, result: Any, index: int) -> None:
+        if isinstance(result, NotLeader) and number > 1:  # That error would mean that nothing was applied.
+            result = BrokerUnavailable("the leader changed after part of the request was applied", retry_after=0)
         if isinstance(result, TqError):
             self._done(result, index)
             return

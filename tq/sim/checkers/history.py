@@ -95,12 +95,14 @@ def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterat
     """Check that the broker neither lost a task nor invented one.
 
     A task is lost if it was accepted or leased to a worker (granted), was not purged, and is missing at the end of the
-    run. A task is invented if it exists although it was never submitted, or although it was purged. ``drained`` means
-    that the run ended with all work done, so an unfinished task counts as lost too.
+    run. A task is invented if it exists although it was never submitted, was always rejected, or was purged.
+    ``drained`` means that the run ended with all work done, so an unfinished task counts as lost too.
     """
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
+    elif all(submit.is_rejected for submit in task.submits) and (task.final is not None or task.grants):
+        yield Violation("invented", id, "the task exists, but every submission was reported as rejected")
     # A purge request has a recorded state only if the broker confirmed it.
     purged = [change for change in task.changes if change.verb == "purge" and change.state is not None]
     if purged and task.final is not None:

@@ -58,6 +58,7 @@ from typing import Any
 import attrs
 
 ACCEPTED = ("created", "duplicate")
+REJECTED = ("queue_full", "too_large", "invalid", "not_done")
 NO_PROGRESS = "in vain"
 RECEIVE_INPUTS = "take"  # The values of "call" whose meaning is not obvious
 RECEIVE_STEPS = "recall"
@@ -88,6 +89,12 @@ class Submit:
     unique: str | None = None
     after: Iterable[Iterable[Any]] = ()
     takes: Iterable[str] = ()
+    error: str | None = None  # The code of an error that reported that the whole request had no effect
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the caller was assured that this request has not created the task."""
+        return self.error is not None or self.answer in REJECTED
 
     @property
     def is_accepted(self) -> bool:

@@ -20,7 +20,8 @@ from tq.client.models import DryRun, TaskInfo
 from tq.client.operations.schedules import CronInfo
 from tq.client.operations.steps import StepInfo
 from tq.client.operations.values import StoredValue, TaskValues
-from tq.errors import BrokerUnavailable, InternalError, TqError
+from tq.client.unknown_outcome import is_outcome_unknown
+from tq.errors import TqError
 from tq.model.task_spec import JSON, Spec
 from tq.web.api.schemas import Schema
 from tq.web.api.sessions import Granted
@@ -116,17 +117,13 @@ def build_problem(error: TqError) -> tuple[int, dict[str, Any]]:
 
     ``done`` is ``"unknown"`` if the request may have taken effect despite the error, and ``"no"`` otherwise.
     """
-    # `sent` means that the client had already sent the request when the broker became unavailable.
-    is_outcome_unknown = isinstance(error, InternalError) or (
-        isinstance(error, BrokerUnavailable) and bool(error.detail.get("sent"))
-    )
     document = {
         "title": error.code.replace("_", " ").capitalize(),
         "status": error.status,
         "detail": error.message,
         "code": error.code,
         "retryable": error.retryable,
-        "done": "unknown" if is_outcome_unknown else "no",
+        "done": "unknown" if is_outcome_unknown(error) else "no",
         "facts": _encode_fields(error.detail),
     }
     return error.status, document
