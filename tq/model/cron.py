@@ -291,8 +291,16 @@ def _parse_expression(expression: str, fields: list[str]) -> CronSim:
             try:
                 CronSim(" ".join(single_field), _EPOCH)
             except CronSimError:
-                raise InvalidRequest.of("expression", expression, f"{fields[index]!r} is not a valid {name}") from None
+                problem = f"{fields[index]!r} is not a valid {name}{_suggest_field(fields[index], name)}"
+                raise InvalidRequest.of("expression", expression, problem) from None
         raise InvalidRequest.of("expression", expression, "no date matches it") from None
+
+
+def _suggest_field(field: str, name: str) -> str:
+    """Return advice for an invalid field that uses the syntax of another scheduler, or an empty string."""
+    if name == "day of the week" and field.upper().endswith("L"):
+        return '. Use a number before L, such as "5L" for the last Friday'
+    return '. To wrap a range around, write a list such as "SAT,SUN" or "NOV-DEC,JAN-FEB"' if "-" in field else ""
 
 
 def _parse_interval_ms(expression: str, fields: list[str]) -> int:
@@ -302,9 +310,10 @@ def _parse_interval_ms(expression: str, fields: list[str]) -> int:
     parts = _PART.findall(text)
     every_ms = sum(int(number) * _UNITS[unit] for number, unit in parts)
     if not parts or _PART.sub("", text) or every_ms % SECOND_MS or not INTERVAL_MS_MIN <= every_ms <= DURATION_MS_MAX:
-        raise InvalidRequest.of(
-            "expression", expression, 'must be an interval in whole seconds, such as "@every 90s" or "@every 1h30m"'
-        )
+        rule = 'must be an interval in whole seconds, such as "@every 90s" or "@every 1h30m"'
+        if weeks := re.fullmatch(r"(\d{1,4})w(?:eeks?)?", text):
+            rule += f'. The largest unit is the day, so write "@every {7 * int(weeks[1])}d"'
+        raise InvalidRequest.of("expression", expression, rule)
     return every_ms
 
 
