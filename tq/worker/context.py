@@ -322,7 +322,8 @@ def is_last_attempt(context: Context) -> bool:
     A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
     progress therefore counts as attempt 1.
     """
-    attempt = 1 if context.step_log is not None and context.step_log.has_progressed else context.attempt
+    has_progressed = context.step_log is not None and context.step_log.has_progressed
+    attempt = 1 if has_progressed or context.side_state.has_child_progressed else context.attempt
     return attempt >= context.max_attempts
 
 

@@ -50,9 +50,10 @@ from tq.model.views import AttemptError
 from tq.protocol.grants import GrantRow
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, build_failure, split_log
 from tq.system import Clock
+from tq.worker.attempts import final_attempt
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
 from tq.worker.attempts.batch import create_batch, latest, split_outcome
-from tq.worker.attempts.charges import AttemptCharges
+from tq.worker.attempts.charges import AttemptCharges, charges_of, format_snooze_cause
 from tq.worker.attempts.cleanup_warnings import CleanupWarnings
 from tq.worker.attempts.failure import INTERRUPTED, PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
@@ -552,7 +553,7 @@ class AttemptTracker:
             outcome = build_failure(
                 "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
             )
-            self.notify_failed(attempt, FailureBody.decode(outcome.body))
+            self._announce_failure(attempt, FailureBody.decode(outcome.body))
             return outcome
         return None  # The broker records timeouts, deadlines and lost leases itself.
 
@@ -570,8 +571,11 @@ class AttemptTracker:
         self._notify(attempt, error.type, error.message, will_retry=None)
 
     def _on_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
-        """Count and log a FAIL outcome. Pass it to ``on_failure`` too, unless the worker had stopped the handler."""
         self._statistics.failed += 1
+        self._announce_failure(attempt, failure)
+
+    def _announce_failure(self, attempt: RunningAttempt, failure: FailureBody) -> None:
+        """Log a FAIL outcome. Pass it to ``on_failure`` too, unless the worker had stopped the handler."""
         context, error = attempt.context, failure.error
         fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
         fields["error"] = f"{error.type}: {error.message[:200]}"
@@ -579,13 +583,13 @@ class AttemptTracker:
         if trace and not (failure.is_shared and error == self._shared_error):  # A batch's traceback is logged once.
             fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
         self._shared_error = error if failure.is_shared else None
-        self._log_event("attempt failed", fields)
+        self._log_event("attempt failed", {**fields, **final_attempt.describe_death(attempt, failure)})
         if attempt.stop_reason is None:
             self.notify_failed(attempt, failure)
 
     def notify_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Pass a failed attempt's error to the ``on_failure`` callback, with whether the task will be retried."""
-        will_retry = failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
+        will_retry = final_attempt.will_retry(attempt, failure)
         self._notify(attempt, failure.error.type, failure.error.message, will_retry=will_retry)
 
     def _notify_stopped(self, attempt: RunningAttempt) -> None:
@@ -621,10 +625,15 @@ class AttemptTracker:
         if waited_ms >= limits.MISMATCH_TIMEOUT_MS:
             del self._mismatched_since_ms[attempt.id]
             return AttemptOutcome(FAIL, body)
+        error = FailureBody.decode(body).error
+        if attempt.context.channel is not None:
+            # This lets `tq explain` show the error. The worker sends settlements before outcomes.
+            cause = format_snooze_cause(error.type, error.message, has_custom_codec=attempt.handler.has_custom_codec)
+            charges = charges_of(attempt.context)
+            charges.settle(charges.task_charge, None, cause)
         # This is the task's first mismatch. Log it, and forget the oldest task if too many are tracked.
         if not waited_ms:
-            message = FailureBody.decode(body).error.message
-            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": message[:200]}
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": error.message[:200]}
             self._log_event("task released for a worker with another version of the app", fields)
             if len(self._mismatched_since_ms) > MISMATCHES_MAX:
                 del self._mismatched_since_ms[next(iter(self._mismatched_since_ms))]
@@ -730,7 +739,8 @@ class AttemptTracker:
                 self.last_lines.enqueue(attempt)
             if grace_ms is not None:
                 heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, attempt.fence, GRACE_TIMER))
-            self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": reason.value})
+            fields = {"id": context.id, "type": context.type, "reason": reason.value}
+            self._log_event("stopping handler", fields | final_attempt.describe_death(attempt))
 
     def _watch_open_steps(self, attempt: RunningAttempt) -> list[str]:
         """Return the open steps of a stopped attempt, and keep the attempt in heartbeats until they have ended."""

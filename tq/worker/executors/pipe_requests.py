@@ -115,6 +115,7 @@ def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: in
         context.channel.fetch_page(context, number, cursor, reply, is_step_log)
     elif kind == APPEND_STEPS:
         (rows,) = arguments
+        context.side_state.has_child_progressed |= any(has_progressed for _row, _undo, has_progressed in rows)
         context.channel.append_steps(context, number, rows, reply)
     else:
         context.channel.request_limits(context, pipe_protocol.unpack_limit_request(list(arguments)), reply)

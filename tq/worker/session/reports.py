@@ -21,6 +21,7 @@ from tq.model.enums import FAIL
 from tq.model.failure_facts import FailureFacts
 from tq.protocol import messages as m
 from tq.protocol.outcomes import FailureBody, OutcomeItem
+from tq.worker.attempts.final_attempt import describe_death
 from tq.worker.attempts.outcomes import replace_rejected_outcome
 from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.session.retransmit import RetransmitQueue
@@ -94,12 +95,14 @@ class OutcomeReporter:
             self._log_event(UNREPORTABLE_EVENT, fields)
             self._attempts.forget_lease(fence)
         else:
-            self._log_event("broker rejected an outcome", fields)
             self._reports.add(OutcomeItem(id, fence, *replacement))
             attempt = self._attempts.leased.get(fence)
+            failure = FailureBody.decode(replacement.body)
+            death = {} if attempt is None else describe_death(attempt, failure)
+            self._log_event("broker rejected an outcome", {**fields, **death})
             # Notify the failure hooks, unless the attempt had failed anyway and they were already notified.
             if attempt is not None and kind != FAIL:
-                self._attempts.notify_failed(attempt, FailureBody.decode(replacement.body))
+                self._attempts.notify_failed(attempt, failure)
 
     def drop_lost(self, is_lost: Callable[[int], bool]) -> None:
         """Stop retrying the outcomes of tasks whose leases this worker has lost.
