@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from tq.client.operations.outbox import use_outbox
 from tq.errors import TqError
+from tq.limits import DAY_MS
 from tq.model.enums import State
 from tq.model.task_spec import Spec, parse_each
 from tq.protocol import messages as m
@@ -27,6 +28,11 @@ RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # For the retries of tasks that handlers 
 RETENTION_S: Final = 365 * 86_400.0
 INLINE_RUNS_MAX: Final = 1_000
 INLINE_SLOTS: Final = 100  # Each handler that waits for a task occupies a slot.
+OUT_OF_REACH_MESSAGE: Final = (
+    "`inline` did not run %s, because it is due in %.0f days of virtual time, and `inline` skips at most 30. The virtual "
+    "date is %s. If the due time comes from the real clock, pass `start=datetime.now(UTC)` or override the `tq_start` "
+    "fixture. Otherwise, call `handle.result()` or `advance()`."
+)
 
 
 class MemoryBroker(Simulation):
@@ -52,6 +58,7 @@ class Inline(Simulation):
 
     def begin(self, app: Any) -> None:
         """Start a worker for the app, and make each of the test's submissions run its tasks before it returns."""
+        self._reported_types: set[str] = set()
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
         # The virtual clock jumps ahead to run a delayed task. Keep results long enough to survive that jump.
         with use_outbox(None):  # This write is not the test's own, so it must not cause a warning.
@@ -99,6 +106,7 @@ class Inline(Simulation):
                 seconds,
             )
 
+        self._warn_if_out_of_reach(submitted_ids)
         drive(lambda: submitted_ids, INLINE_TIMEOUT_S)
         # Tasks that handlers submitted may have failed meanwhile. Wait for their retries too.
         failed: list[bytes] = []
@@ -109,6 +117,21 @@ class Inline(Simulation):
                 "frequent schedules with `app.client.pause_cron(NAME)`, or call `handle.result()` to keep waiting.",
                 INLINE_RUNS_MAX,
             )
+
+    def _warn_if_out_of_reach(self, ids: list[bytes]) -> None:
+        """Warn, once for each type, about a task that is due later than the virtual clock will be advanced."""
+        leader, now_ms = self._runtime.leader(), self._runtime.true_wall_ms
+        if leader is None:
+            return
+        broker = self._runtime.broker(leader)
+        for id, raw in broker.txn.get_many(Table.TASKS, ids).items():
+            task = unpack(id, raw)
+            type_ = broker.replica.machine.type_name(task.type)
+            is_too_late = task.state is State.SCHEDULED and task.due_ms > now_ms + INLINE_TIMEOUT_S * 1000
+            if is_too_late and type_ not in self._reported_types:
+                self._reported_types.add(type_)  # This comes first, because a log handler may submit a task.
+                days, today = (task.due_ms - now_ms) / DAY_MS, datetime.fromtimestamp(now_ms / 1000, UTC).date()
+                logging.getLogger("tq.testing").warning(OUT_OF_REACH_MESSAGE, type_, days, today)
 
     def _receivers(self, message: m.Signal) -> list[bytes]:
         """Return a list with the ID of the task that receives this signal, or an empty list if no task receives it."""
@@ -238,7 +261,8 @@ def inline(
 
     ``submit`` returns early, with work remaining, after 1,000 task runs or 30 virtual days. It also returns when the
     task starts waiting for a signal. Sending the signal resumes the task. The app's schedules run while virtual time
-    passes, and count toward the 1,000 runs. Exceeding that limit logs a warning.
+    passes, and count toward the 1,000 runs. Exceeding that limit logs a warning, and so does submitting a task that is
+    due in more than 30 days.
 
     Args:
         app: The ``App`` whose tasks to run.

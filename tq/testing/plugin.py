@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pytest
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from tq.testing import Cluster, Inline, MemoryBroker
     from tq.testing.simulation import Simulation
 
@@ -33,31 +35,44 @@ def tq_seed() -> int:
 
 
 @pytest.fixture
-def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[Inline]:
-    """An in-memory broker that runs the tasks of ``tq_app`` when they are submitted. See ``tq.testing.inline``."""
-    from tq.testing import inline
+def tq_start() -> datetime | None:
+    """The initial virtual time of the other tq fixtures. The default, None, means 2026-01-01 UTC.
 
-    yield from _run_simulation(request, inline(tq_app, seed=tq_seed))
+    Override it to return ``datetime.now(UTC)`` if the code under test computes ``not_before`` from the real clock.
+    """
+    return None
 
 
 @pytest.fixture
-def tq_memory_broker(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[MemoryBroker]:
+def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None) -> Iterator[Inline]:
+    """An in-memory broker that runs the tasks of ``tq_app`` when they are submitted. See ``tq.testing.inline``."""
+    from tq.testing import inline
+
+    yield from _run_simulation(request, inline(tq_app, seed=tq_seed, start=tq_start))
+
+
+@pytest.fixture
+def tq_memory_broker(
+    request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None
+) -> Iterator[MemoryBroker]:
     """An in-memory broker that ``tq_app`` submits to, with one worker. See ``tq.testing.memory_broker``."""
     from tq.testing import memory_broker
 
     # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
-    for broker in _run_simulation(request, memory_broker(seed=tq_seed)):
+    for broker in _run_simulation(request, memory_broker(seed=tq_seed, start=tq_start)):
         broker.run(tq_app)
         yield broker
 
 
 @pytest.fixture
-def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[Cluster]:
+def tq_cluster(
+    request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None
+) -> Iterator[Cluster]:
     """A simulated three-node cluster that ``tq_app`` submits to, with one worker. See ``tq.testing.cluster``."""
     from tq.testing import cluster
 
     # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
-    for nodes in _run_simulation(request, cluster(seed=tq_seed)):
+    for nodes in _run_simulation(request, cluster(seed=tq_seed, start=tq_start)):
         nodes.run(tq_app)
         yield nodes
 

@@ -54,6 +54,14 @@ def test_fixtures_run_the_app(play: Callable[..., pytest.RunResult]) -> None:
     play("\n".join(tests)).assert_outcomes(passed=3)
 
 
+def test_start_is_a_fixture(play: Callable[..., pytest.RunResult]) -> None:
+    start = (
+        "from datetime import UTC, datetime\n@pytest.fixture\ndef tq_start(): return datetime(2031, 5, 5, tzinfo=UTC)"
+    )
+    tests = [f"def test_{name}({name}): assert {name}.now.year == 2031" for name in FIXTURES]
+    play("\n".join(tests), CONFTEST + start).assert_outcomes(passed=3)
+
+
 def test_seed_is_a_fixture_and_is_reported_on_failure(play: Callable[..., pytest.RunResult]) -> None:
     done = play(
         "import pytest\n"
