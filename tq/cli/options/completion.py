@@ -20,6 +20,7 @@ from tq.util.suggest import describe_similar_work, find_closest, find_similar_ty
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
 
+_QUEUE_ADVICE = ". In scripts, pass --queue, because only connected workers reveal the right queue"
 LOOKUP_TIMEOUT_S = 2.0
 """How long ``tq submit`` waits for the list of workers."""
 COMPLETION_TIMEOUT_S = 0.4
@@ -127,13 +128,15 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
     if queue is None and served_queues and can_reroute:
         chosen = served_queues[0] if len(served_queues) == 1 else _find_recent_queue(client, type, served_queues)
         return QueueChoice(
-            chosen, f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue"
+            chosen,
+            f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue{_QUEUE_ADVICE}",
         )
     hint = describe_similar_work(workers, type)
     return QueueChoice(
         chosen,
         f"the task will stay pending, because no connected worker takes {type} from queue {chosen}"
-        + (f". Hint: {hint}" if hint else ""),
+        + (f". Hint: {hint}" if hint else "")
+        + (_QUEUE_ADVICE if queue is None and can_reroute else ""),
     )
 
 

@@ -9,15 +9,20 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import attrs
 
+from tq import limits
 from tq.cli.base import EXIT_USAGE, fail
 from tq.cli.console import print_message
+from tq.errors import PayloadTooLarge
 from tq.util.confusables import find_confusable
 
 JSON = "application/json"
+READ_BYTES_MAX = 8 * limits.PAYLOAD_BYTES_MAX
+"""More than the payload limit is read, because UTF-16 and indented JSON can shrink when they are converted."""
 BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 """The byte-order marks of UTF-8 (which Windows programs write) and UTF-16."""
 
@@ -89,11 +94,18 @@ def _read_bytes(text: str) -> bytes:
             return os.fsencode(text)
     if text == "-" and sys.stdin.isatty():
         print_message("reading the payload from standard input. Press Ctrl-D on an empty line to finish")
+    source = "standard input" if text == "-" else text[1:]
     try:
-        return sys.stdin.buffer.read() if text == "-" else Path(text[1:]).expanduser().read_bytes()
+        with nullcontext(sys.stdin.buffer) if text == "-" else Path(source).expanduser().open("rb") as file:
+            data = file.read(READ_BYTES_MAX + 1)
     except (OSError, ValueError, RuntimeError) as error:  # RuntimeError means an unknown ~user.
-        source = "standard input" if text == "-" else text[1:]
         fail(f"cannot read the payload from {source}: {getattr(error, 'strerror', None) or error}")
+    if len(data) > READ_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"{source} has more than {READ_BYTES_MAX // limits.MIB} MiB, but the limit for a payload is "
+            f"{limits.PAYLOAD_BYTES_MAX // limits.MIB} MiB. Store the data elsewhere, and pass a reference to it"
+        )
+    return data
 
 
 def _strip_bom(data: bytes) -> bytes:
