@@ -6,7 +6,7 @@ from typing import NotRequired, TypedDict
 
 
 class DeclarationNote(TypedDict):
-    """A conflict between workers, a limit that is not enforced, or a table that is nearly full.
+    """A conflict between workers, an unenforced limit, a nearly full table, or work that will not run.
 
     The wire protocol lists the kinds with their fields, under "Manifests".
     """
@@ -18,3 +18,6 @@ class DeclarationNote(TypedDict):
     age_ms: NotRequired[int]
     used: NotRequired[int]
     maximum: NotRequired[int]
+    ids: NotRequired[list[bytes]]
+    holder_type: NotRequired[str]
+    schedule: NotRequired[str]

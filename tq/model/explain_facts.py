@@ -13,6 +13,11 @@ IdT = TypeVar("IdT", bytes, str)
 """A task or group ID: bytes on the wire, and a string in the client."""
 
 
+def is_argument_error(snooze_error: str) -> bool:
+    """Return whether a ``snooze_error``, which starts with a class name, is a worker's rejection of the arguments."""
+    return snooze_error.partition(":")[0] == "tq.app.definition.BadArguments"
+
+
 class LimitFacts(TypedDict, Generic[IdT], total=False):
     """The limit that blocks a pending task."""
 
@@ -49,7 +54,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     repeated_steps: list[str]  # The steps that a plain task seems to have run again.
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     unread_signals: int
-    snooze_error: str  # The exception from which the latest run raised ``Snooze``.
+    snooze_error: str  # The exception from which the latest run raised ``Snooze``, or that postponed the task.
     hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks.
 
     # A waiting or skipped task.
@@ -59,7 +64,8 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     skipped_by: list[Any]  # [id, condition, state] of the dependency.
 
     # A task that has not started.
-    has_worker: bool
+    has_worker: bool  # For a scheduled or waiting task, it is present only if it is false.
+    ends_before_due: bool  # Its expiry or deadline comes before the end of its delay or backoff.
     declared_queue: str  # For a task without a worker, the other queue that its code declares.
     draining_workers: list[str]  # Some of the workers that could run the task if they were not shutting down.
     ahead: int | None  # How many tasks the broker handles before this one.

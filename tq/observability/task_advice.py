@@ -10,7 +10,7 @@ from typing import Final
 
 import attrs
 
-from tq.model.explain_facts import ExplainFacts
+from tq.model.explain_facts import ExplainFacts, is_argument_error
 from tq.observability.diagnostics import Worker
 from tq.util.shell_quote import command
 from tq.util.suggest import describe_similar_work
@@ -43,6 +43,15 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
     match facts["state"]:
         case "pending":
             return _suggest_for_pending(facts, workers)
+        case "scheduled" if facts.get("ends_before_due"):
+            return [Suggestion("`expires_in` and `deadline` include delays, so submit the task with a longer limit")]
+        case "scheduled" if is_argument_error(facts.get("snooze_error", "")):
+            text = (
+                "correct the submitter's arguments. The task fails in a few minutes, unless another worker accepts them"
+            )
+            return [Suggestion(text)]
+        case "scheduled" | "waiting" if facts.get("has_worker") is False:
+            return _suggest_worker(facts, workers)
         case "scheduled" | "waiting" if facts.get("snooze_error"):
             return [Suggestion("a snooze uses no attempt, so it repeats until the cause of this error is gone")]
         # Compensation of the task's steps has started. Each compensation (undo) that was rejected or has failed needs
@@ -71,15 +80,11 @@ def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list
 
     The reasons are checked in this order: a paused queue, no suitable worker, a limit, and other tasks ahead of it.
     """
-    queue, type_ = facts["queue"], facts["type"]
+    queue = facts["queue"]
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
     if facts.get("has_worker") is False:
-        similar = "" if facts.get("draining_workers") else describe_similar_work(workers, type_)
-        start = Suggestion(
-            f"start a worker that has a handler for {type_}", command("tq worker MODULE --queues {}", queue)
-        )
-        return [Suggestion(similar), start] if similar else [start]
+        return _suggest_worker(facts, workers)
     if blocked := _describe_blocking_limit(facts):
         text = f"adding workers will not help, because a limit is blocking this task. It can start {blocked.text}"
         return [Suggestion(text, blocked.command)]
@@ -87,6 +92,13 @@ def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list
         text = "to run more tasks concurrently, add workers or raise their concurrency"
         return [Suggestion(text, "tq worker MODULE --concurrency N")]
     return []
+
+
+def _suggest_worker(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
+    queue, type_ = facts["queue"], facts["type"]
+    similar = "" if facts.get("draining_workers") else describe_similar_work(workers, type_)
+    start = Suggestion(f"start a worker that has a handler for {type_}", command("tq worker MODULE --queues {}", queue))
+    return [Suggestion(similar), start] if similar else [start]
 
 
 def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:

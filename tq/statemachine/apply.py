@@ -37,6 +37,7 @@ from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session, load_sessions
 from tq.statemachine.batches.gather import BatchLanes
 from tq.statemachine.decode import decode, encode
+from tq.statemachine.dropped_work import DroppedWork
 from tq.statemachine.durable import children, pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.hooks import declarations
@@ -120,6 +121,7 @@ class StateMachine:
         self._named_limits.load_charges(txn)
         self.hooks = HookIndex(txn)
         self.manifests = ManifestIndex(txn, self._sessions)
+        self.dropped_work = DroppedWork()
         self.cron_changes = 0  # Increases whenever a schedule is added or removed.
 
     @property
@@ -259,6 +261,9 @@ class StateMachine:
         """The number of open worker sessions."""
         return len(self._sessions)
 
+    def list_sessions(self) -> list[Session]:
+        return list(self._sessions.values())
+
     def should_drain(self, session_id: bytes) -> bool:
         """Return whether an operator has asked this session's worker to drain."""
         session = self._sessions.get(session_id)
@@ -284,7 +289,7 @@ class StateMachine:
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
         ctx = ApplyContext(
             self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
-            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks, self.manifests,
+            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks, self.manifests, self.dropped_work,
         )  # fmt: skip
         responses = [_apply_command(ctx, array, format_) for array in arrays]
         # Update the groups and the dependent tasks that these commands have affected.

@@ -13,6 +13,7 @@ from tq.model.task_spec import Spec, parse
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.dropped_work import DroppedWork
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits.key_limit_record import Limit
@@ -45,6 +46,7 @@ class ApplyContext:
         "counts",
         "crons_changed",
         "dirty_groups",
+        "dropped_work",
         "events",
         "fair_rows_to_sweep",
         "first_ready_change",
@@ -104,6 +106,7 @@ class ApplyContext:
         named_limits: LimitIndex,
         hooks: HookIndex,
         manifests: ManifestIndex,
+        dropped_work: DroppedWork,
     ) -> None:
         self.txn = txn
         # The version of the log format in which this entry was written.
@@ -123,6 +126,7 @@ class ApplyContext:
         self.named_limits = named_limits
         self.hooks = hooks
         self.manifests = manifests
+        self.dropped_work = dropped_work
         self.ordinal = 0  # The ordinal of the next position.
         self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
         self.grant_count = 0  # Leases started in this entry.

@@ -21,7 +21,7 @@ from tq.statemachine.limits import key_limits, queue_limits, rejected_calls
 from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT, SUSPECTS_FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, retry_purge, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final
+from tq.statemachine.tasks.transitions import delete_result, must_load, note_drop, save, stop_result_ttl, to_final
 from tq.statemachine.workflows import group_transitions, inputs, retention_refs
 from tq.store import keys
 from tq.store.tables import Table
@@ -83,6 +83,12 @@ def _on_due(ctx: ApplyContext, task: Task) -> None:
         retry_purge.on_due(ctx, task)
 
 
+def _on_expiry(ctx: ApplyContext, task: Task) -> None:
+    if task.state is State.PENDING:  # A scheduled task was noted when it was delayed, and a waiting one is a promise.
+        note_drop(ctx, task, "expired")
+    to_final(ctx, task, Event.EXPIRE, State.EXPIRED)
+
+
 def _on_deadline(ctx: ApplyContext, task: Task) -> None:
     """Move a task whose deadline has passed to the dead-letter queue, and cancel the child tasks that it awaits."""
     if task.state is State.RUNNING:
@@ -141,7 +147,7 @@ _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
 """Handlers that receive an ID and delete or move their timer row themselves."""
 _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
     Timer.DUE: _on_due,
-    Timer.EXPIRES: lambda ctx, task: to_final(ctx, task, Event.EXPIRE, State.EXPIRED),
+    Timer.EXPIRES: _on_expiry,
     Timer.DEADLINE: _on_deadline,
     Timer.GRACE: _on_grace_over,
     Timer.RESULT_TTL: _on_result_ttl,

@@ -1,8 +1,9 @@
-"""The handler with which ``tq doctor`` and ``tq cron sync`` inspect the declarations of all apps."""
+"""The handler with which ``tq doctor`` and ``tq cron sync`` inspect the declarations of all apps, and their work."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 import attrs
@@ -13,6 +14,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.protocol import messages as m
 from tq.statemachine.views.declaration_notes import scan_notes
+from tq.statemachine.views.work_notes import scan_work_notes
 
 NOTES_MAX: Final = 1_000
 CHECKED_PER_CHUNK: Final = 50
@@ -35,7 +37,11 @@ class DeclarationHandlers:
 
     def _check(self, requester: Requester, message: m.Declarations) -> Iterator[None]:
         replica, scope, notes = self._replica, requester.principal.queues, []
-        for count, note in enumerate(scan_notes(replica.machine, replica.txn, scope, replica.log_time.now_ms()), 1):
+        # `tq cron sync`, which names an app's types, does not need the long scan of the tasks.
+        scans = [scan_notes] if message.types else [scan_notes, scan_work_notes]
+        now_ms = replica.log_time.now_ms()
+        found = chain.from_iterable(scan(replica.machine, replica.txn, scope, now_ms) for scan in scans)
+        for count, note in enumerate(found, 1):
             if note is not None:
                 notes.append(note)
                 if len(notes) == NOTES_MAX:

@@ -36,6 +36,7 @@ from tq.broker.leader.services.advance_timers import TimerService
 from tq.broker.leader.services.expire_leases import LeaseExpiryService, SessionRevoker, holds_suspect
 from tq.broker.leader.services.incremental import IncrementalService
 from tq.broker.leader.services.interning_gc import NameCollector
+from tq.broker.leader.services.log_dropped_work import log_dropped_work
 from tq.broker.leader.services.tick_crons import CronService
 from tq.broker.leader.timeout_grace import TimeoutGrace
 from tq.broker.leader.transfer import LeadershipTransfer
@@ -204,6 +205,7 @@ class Leadership:
         self.replication_progress.run_once()
         for service in self.services:
             service.run_once()
+        log_dropped_work(self._replica.machine.dropped_work, self._context.log)
 
     def wait_ms(self) -> float:
         """Return the time until the next timer or schedule is due."""

@@ -12,7 +12,7 @@ import attrs
 import typer
 
 from tq import portability
-from tq.cli import declaration_check
+from tq.cli import declaration_check, work_check
 from tq.cli.address_check import check_announced_address
 from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, format_headline
@@ -257,15 +257,20 @@ def _check_declared_queues(client: Client) -> Iterator[Row]:
 
 
 def _check_declarations(client: Client) -> Iterator[Row]:
-    """Yield the broker's notes about declarations. An ordinary deploy causes some, so none of them is a problem."""
+    """Yield the broker's notes about declarations and work. Correct programs can cause them, so none is a problem."""
     try:
-        texts = list(map(declaration_check.describe, client._declarations().notes))
+        notes = client._declarations().notes
     except PermissionDenied:
         return
     except TqError as error:
-        texts = [f"Declarations were not checked: {error.message}"]
-    for text in filter(None, texts):
-        yield _build_finding(None, "declarations", text, state_otherwise="note")
+        message = f"Declarations and future tasks were not checked: {error.message}"
+        yield _build_finding(None, "declarations", message, state_otherwise="note")
+        return
+    for note in notes:
+        if text := declaration_check.describe(note):
+            yield _build_finding(None, "declarations", text, state_otherwise="note")
+        elif text := work_check.describe(note):
+            yield _build_finding(None, note["kind"].replace("_", " "), text, state_otherwise="note")
 
 
 def _check_limits(client: Client) -> Iterator[Row]:
@@ -296,16 +301,21 @@ def _check_limits(client: Client) -> Iterator[Row]:
 
 
 def _check_schedules(client: Client) -> Iterator[Row]:
-    """Yield a note for each schedule whose cron expression has a mistake, so that it does not run when one would
-    expect.
+    """Yield a note for each schedule whose cron expression has a mistake, or whose latest run was rejected.
 
-    Such schedules can exist because older versions of tq accepted these expressions.
+    Older versions of tq accepted expressions that do not run when one would expect.
     """
     try:
         schedules = client.crons()
     except TqError:  # The API key may lack permission to list schedules.
         return
     for schedule in schedules:
+        if schedule.last_error is not None:
+            text = (
+                f"The latest run of schedule {schedule.name} was rejected with {schedule.last_error}. Fix the cause, "
+                f"then start it with `{quote_command('tq cron run {}', schedule.name)}`"
+            )
+            yield _build_finding(None, "schedule", text, state_otherwise="note")
         if schedule.fault is not None:
             yield _build_finding(
                 None,

@@ -78,11 +78,11 @@ def _format_call(facts: ExplainFacts) -> str:
 
 
 def _fetch_workers(client: Client, facts: ExplainFacts) -> list[Any]:
-    """Return the connected workers if the task is pending and no worker accepts it, and otherwise an empty list.
+    """Return the connected workers if no worker accepts the task, and otherwise an empty list.
 
     The advice uses them to point out a misspelled task type or queue.
     """
-    if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
+    if facts.get("has_worker") is not False or facts.get("paused"):
         return []
     try:
         return list(client.workers())

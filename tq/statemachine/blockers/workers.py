@@ -7,6 +7,7 @@ from typing import Final
 
 import attrs
 
+from tq.auth.permissions import QueueScope
 from tq.model import cbor
 from tq.model.batches import BatchRule
 from tq.model.enums import Feature
@@ -50,6 +51,14 @@ class Workers:
         return (
             WorkersOutdated(features) if has_session else NoWorker(None if declared_queue == queue else declared_queue)
         )
+
+    def lack_type(self, queue: str, type_: str, scope: QueueScope) -> bool:
+        """Return whether workers of the queues in ``scope`` are connected, but none runs this type from this queue."""
+        if any(_read_sessions(self._txn, queue, type_)):
+            return False
+        rows = self._txn.scan(Table.SESSIONS, keys.LOWEST, None, _SEARCHED_ROWS_MAX)
+        sessions = (Session(key, *cbor.loads(raw)) for key, raw in rows if not key[keys.SESSION_MARK])
+        return any(name in scope for session in sessions for name in session.queues)
 
     def _is_draining(self, session: bytes) -> bool:
         is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None

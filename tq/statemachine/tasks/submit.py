@@ -47,6 +47,7 @@ from tq.model.task_spec import (
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Submit, SubmitGroups
+from tq.statemachine.dropped_work import Drop
 from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits, task_limits
 from tq.statemachine.log_formats import MANIFESTS_FORMAT, SMALL_SLICES_FORMAT
@@ -549,13 +550,13 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
         # A key is held either for a fixed time, or while its task is unfinished.
         timed_holder = unique_ttl.find_holder(ctx.txn, unique_key, ctx.time_ms)
         if timed_holder is not None and (state := _find_state(ctx.txn, batch, timed_holder)) is not None:
-            return [int(SubmitOutcome.DUPLICATE), int(state), timed_holder, None]
+            return _drop_for_holder(ctx, batch, spec, timed_holder, state)
         holder = _find_unique_holder(ctx.txn, batch, unique_key)
         if holder is not None:
             state = _find_state(ctx.txn, batch, holder)
             if state is None:
                 raise AssertionError(f"a unique key is held by task {holder.hex()}, which does not exist")
-            return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
+            return _drop_for_holder(ctx, batch, spec, holder, state)
     if spec.depends_on:
         problem = _check_dependencies(ctx.txn, batch, spec)
         if problem is not None:
@@ -567,6 +568,19 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     if rejection is not None:
         return [int(SubmitOutcome.INVALID), None, None, to_wire(rejection)]
     return _accept(ctx, batch, spec, raw)
+
+
+def _drop_for_holder(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec, holder: bytes, state: State) -> SubmitItem:
+    """Return the response item for a task whose unique key is taken, and record a holder of another type."""
+    queue, type_ = spec.queue, spec.type  # A purged holder's type is unknown.
+    if holder in batch.created:
+        other, _raw, _state = batch.created[holder]
+        queue, type_ = other.queue, other.type
+    elif (header := ctx.txn.get(Table.TASKS, holder)) is not None:
+        queue, type_ = ctx.queues.name_of(t.queue_of(header)), ctx.types.name_of(t.type_of(header))
+    if type_ != spec.type:
+        ctx.dropped_work.add(Drop("key_collision", spec.queue, spec.type, holder, ctx.time_ms, (queue, type_)))
+    return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
 
 
 def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> InvalidRequest | None:

@@ -1,0 +1,23 @@
+"""Logs the first submission of each task type that is dropped because of a probable mistake."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.statemachine.dropped_work import DroppedWork
+
+NEVER_DUE_EVENT: Final = "task can never start"
+KEY_COLLISION_EVENT: Final = "submission was dropped as a duplicate of a task of another type"
+
+
+def log_dropped_work(dropped: DroppedWork, log: Any) -> None:
+    """Log the new drops. An ordinary expiry is not logged, because the submitter has asked for it."""
+    while dropped.unlogged:
+        drop = dropped.unlogged.popleft()
+        if drop.kind == "never_due":
+            hint = "its `expires_in` or `deadline` ends before it is due. Both include the delay, so raise the limit"
+            log.warning(NEVER_DUE_EVENT, type=drop.type, id=drop.id.hex(), hint=hint)
+        elif drop.holder is not None:
+            _queue, holder_type = drop.holder
+            hint = "all task types share unique keys. Unless this is intended, give each type's keys a prefix"
+            log.warning(KEY_COLLISION_EVENT, type=drop.type, holder=drop.id.hex(), holder_type=holder_type, hint=hint)

@@ -1,0 +1,48 @@
+"""Describes what will prevent an unfinished task from running as intended, whatever it is waiting for now."""
+
+from __future__ import annotations
+
+from tq.auth.permissions import QueueScope
+from tq.model.enums import Reason, State
+from tq.model.explain_facts import WireFacts
+from tq.statemachine.blockers.workers import Workers
+from tq.statemachine.stored_text import VisibilityCheck
+from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+def explain_outlook(
+    txn: ReadTxn, task: Task, workers: Workers | None, facts: WireFacts, is_visible: VisibilityCheck, scope: QueueScope
+) -> str:
+    """Return the clauses to append to an unfinished task's explanation, and add their details to ``facts``."""
+    clauses = []
+    if task.state is State.SCHEDULED and task.ends_before_due:
+        facts["ends_before_due"] = True
+        option = "expires_in" if 0 < task.expires_ms <= task.due_ms else "deadline"
+        clauses.append(f"it will not start, because its `{option}` ends before then")
+    queue, type_ = facts["queue"], facts["type"]
+    if workers is not None and needs_worker_later(task) and workers.lack_type(queue, type_, scope):
+        facts["has_worker"] = False
+        clauses.append(f"no connected worker runs type {type_!r} from queue {queue!r}")
+    if (other := find_other_key_holder(txn, task)) and (is_visible is None or is_visible(other)):
+        clauses.append(f"task {other.hex()} has the same unique key, because a manual retry does not check it")
+    return "".join([f"; {clause}" for clause in clauses])
+
+
+def needs_worker_later(task: Task) -> bool:
+    """Return whether a task is scheduled or waiting, and is not a promise, which no worker runs."""
+    return task.state in (State.SCHEDULED, State.WAITING) and task.reason != Reason.UNANSWERED
+
+
+def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:
+    """Return another task that holds the unique key of an unfinished task, or None.
+
+    Keys with ``during="pending"`` are ignored, because an ordinary backoff can give them two holders.
+    """
+    if not task.flags & UNIQUE_RUNNING:
+        return None
+    prefix = keys.unique_prefix(task.unique_hash)
+    holders = [key[keys.UNIQUE_HOLDER_ID] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 2)]
+    return next((id for id in holders if id != task.id), None)

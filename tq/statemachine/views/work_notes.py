@@ -1,0 +1,144 @@
+"""Finds work that will not run, for ``tq doctor``. ``observability/diagnostics.py`` covers the pending tasks.
+
+The generators yield None after each small piece of work. The caller may apply log entries between any two items.
+
+No index lists tasks by type, because every submission would pay for it. The scans are limited instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, islice, pairwise
+from typing import TYPE_CHECKING, Final
+
+from tq import limits
+from tq.auth.permissions import QueueScope
+from tq.model.declaration_notes import DeclarationNote
+from tq.model.enums import State
+from tq.model.explain_facts import is_argument_error
+from tq.model.notices import NOTICE_QUEUE
+from tq.model.task_spec import parse
+from tq.statemachine.commands import Timer
+from tq.statemachine.schedules import crons
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.views.explain_outlook import find_other_key_holder, needs_worker_later
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from tq.statemachine.apply import StateMachine
+
+DROP_AGE_MS_MAX: Final = limits.DAY_MS  # This covers a nightly job.
+SCANNED_ROWS_MAX: Final = 50_000  # For each index.
+_CHEAP_ROWS_PER_ITEM: Final = 8
+
+_Notes = Iterator[DeclarationNote | None]
+
+
+def scan_work_notes(machine: StateMachine, txn: ReadTxn, scope: QueueScope, now_ms: int) -> _Notes:
+    """Yield at most one note of each kind for each task type, about the queues in ``scope``."""
+    coverage = _Coverage(machine, scope)
+    reported: set[tuple[str, str]] = set()
+    # Yielding after each cheap row would take so many turns that a busy broker could not respond in time.
+    for notes, rows_per_item in (
+        (_list_drops(machine, now_ms), _CHEAP_ROWS_PER_ITEM),
+        (_check_schedules(machine, txn, coverage), 1),
+        (_check_future_tasks(machine, txn, coverage), _CHEAP_ROWS_PER_ITEM),
+        (_check_unique_keys(machine, txn), _CHEAP_ROWS_PER_ITEM),
+    ):
+        for count, note in enumerate(notes):
+            if note is not None and (note["kind"], note["name"]) not in reported and _is_visible(note, scope):
+                reported.add((note["kind"], note["name"]))
+                yield note
+            elif count % rows_per_item == 0:
+                yield None
+
+
+class _Coverage:
+    """The task types that the connected workers run in each queue."""
+
+    def __init__(self, machine: StateMachine, scope: QueueScope) -> None:
+        self._sessions = [one for one in machine.list_sessions() if any(queue in scope for queue in one.queues)]
+        self._renamed_hooks = set(chain.from_iterable(machine.hooks.orphaned.values()))
+        self._is_served: dict[tuple[str, str], bool] = {}
+
+    def lacks(self, queue: str, type_: str) -> bool:
+        """Return whether workers are connected, but none of them would run this task."""
+        if not self._sessions or type_ in self._renamed_hooks:
+            return False
+        if (queue, type_) not in self._is_served:
+            self._is_served[queue, type_] = any(queue in one.queues and type_ in one.types for one in self._sessions)
+        return not self._is_served[queue, type_]
+
+
+def _is_visible(note: DeclarationNote, scope: QueueScope) -> bool:
+    # Notices are internal tasks, which are meant to expire if their queue has no worker.
+    return all(queue in scope and queue != NOTICE_QUEUE for queue in note["queues"])
+
+
+def _list_drops(machine: StateMachine, now_ms: int) -> _Notes:
+    for drop in list(machine.dropped_work.latest.values()):
+        if (age_ms := max(0, now_ms - drop.time_ms)) < DROP_AGE_MS_MAX:
+            note = DeclarationNote(kind=drop.kind, name=drop.type, queues=[drop.queue], ids=[drop.id], age_ms=age_ms)
+            if drop.holder is not None:
+                queue, note["holder_type"] = drop.holder
+                note["queues"].append(queue)
+            yield note
+
+
+def _check_schedules(machine: StateMachine, txn: ReadTxn, coverage: _Coverage) -> _Notes:
+    for schedule in crons.iter_all(txn):
+        spec = parse(machine.manifests.preview(schedule.plan.task))
+        if schedule.timer_ms is not None and not spec.promise and coverage.lacks(spec.queue, spec.type):
+            yield DeclarationNote(kind="unserved_schedule", name=spec.type, queues=[spec.queue], schedule=schedule.name)
+        yield None
+
+
+def _check_future_tasks(machine: StateMachine, txn: ReadTxn, coverage: _Coverage) -> _Notes:
+    scheduled = (key[keys.TIMER_ID] for key in _scan_keys(txn, Table.TIMERS, bytes((Timer.DUE,))))
+    prefix = keys.parents(b"")  # Suspended tasks also have this row.
+    waiting = (key.removeprefix(prefix) for key in _scan_keys(txn, Table.KEYS, prefix))
+    for id in chain(scheduled, waiting):
+        task = _read(txn, id)
+        kind = None if task is None else _classify(machine, task, coverage)
+        yield None if task is None or kind is None else _build_note(machine, kind, task)
+
+
+def _classify(machine: StateMachine, task: Task, coverage: _Coverage) -> str | None:
+    """Return the kind of note that a scheduled or waiting task needs, or None."""
+    if not needs_worker_later(task):
+        return None
+    if coverage.lacks(machine.queue_name(task.queue), machine.type_name(task.type)):
+        return "unserved_task"
+    if task.named is not None and is_argument_error(task.named.snooze_error_in(task.fence)):
+        return "bad_arguments"
+    return "never_due" if task.state is State.SCHEDULED and not task.fence and task.ends_before_due else None
+
+
+def _check_unique_keys(machine: StateMachine, txn: ReadTxn) -> _Notes:
+    # The holders of one key have adjacent rows.
+    for first, second in pairwise(_scan_keys(txn, Table.KEYS, keys.unique_prefix(b""))):
+        if first[: -limits.ID_BYTES] == second[: -limits.ID_BYTES]:
+            one, other = _read(txn, first[keys.UNIQUE_HOLDER_ID]), _read(txn, second[keys.UNIQUE_HOLDER_ID])
+            if one is not None and other is not None and find_other_key_holder(txn, one):
+                yield _build_note(machine, "shared_key", one, other)
+        yield None
+
+
+def _build_note(machine: StateMachine, kind: str, *tasks: Task) -> DeclarationNote:
+    queues = [machine.queue_name(task.queue) for task in tasks]
+    return DeclarationNote(
+        kind=kind, name=machine.type_name(tasks[0].type), queues=queues, ids=[task.id for task in tasks]
+    )
+
+
+def _scan_keys(txn: ReadTxn, table: Table, prefix: bytes) -> Iterator[bytes]:
+    return (key for key, _value in islice(scan(txn, table, prefix), SCANNED_ROWS_MAX))
+
+
+def _read(txn: ReadTxn, id: bytes) -> Task | None:
+    raw = txn.get(Table.TASKS, id)
+    return None if raw is None else t.unpack(id, raw)
