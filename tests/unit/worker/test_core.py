@@ -675,6 +675,18 @@ def test_session_lost_on_the_claim_completes_the_shutdown() -> None:
     assert "session lost" not in rig.events()
 
 
+def test_heartbeat_that_follows_the_deregistration_reports_no_lost_session() -> None:
+    rig = CoreRig()
+    session = rig.open().session
+    rig.core.on_disconnected()
+    rig.core.drain()
+    rig.step()
+    rig.advance(CLOSE_TIMEOUT_MS)
+    rig.core.on_session_lost(session)
+    assert rig.core.state is WorkerState.STOPPED
+    assert "session lost" not in rig.events()
+
+
 def test_unanswered_deregistration_times_out() -> None:
     rig = CoreRig()
     rig.open()
