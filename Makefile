@@ -20,6 +20,7 @@ LINKS ?=
 HOSTS ?=
 RETRY ?=
 QUICK ?=
+TESTS ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
 FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/manual/test_readme.py tests/integration/cluster/tasks/test_app.py
@@ -84,7 +85,7 @@ clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ## Test
-.PHONY: test test-slow test-worker test-compat test-release test-all
+.PHONY: test test-slow test-worker test-compat test-release test-all coverage
 
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
 	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
@@ -103,6 +104,11 @@ test-release: $(INSTALLED) $(INSTALLED_SDKS)  ## run the tests that CI leaves ou
 	$(PYTEST) --numprocesses=4 -m release $(SLOW_TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow test-release test-compat  ## run every test
+
+coverage: $(INSTALLED) $(INSTALLED_SDKS)  ## report the lines and branches that CI's tests miss, subprocesses included [TESTS=paths]
+	rm -rf build/coverage
+	$(BIN)/python -m coverage run -m pytest --dist=loadfile --numprocesses=2 -m 'not release' $(TESTS); status=$$?; \
+		$(BIN)/python -m coverage combine --quiet && $(BIN)/python -m coverage report && exit $$status
 
 ## Search for faults
 .PHONY: sim combinations torture soak powerloss mutants

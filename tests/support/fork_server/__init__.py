@@ -40,7 +40,7 @@ PRELOADED_MODULES = {
 CLIENT_MODULES = ("tq.client.sync_client",)
 BROKER_SERVERS = 3
 """Brokers use this many servers in turn. Forks share a hash seed, which could hide nondeterminism between replicas."""
-STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ")
+STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_")
 """The environment variables that an interpreter reads only when it starts."""
 
 
