@@ -53,6 +53,11 @@ def argument_of(frame: FrameType, function: Callable[..., Any], name: str) -> ob
     return frame.f_locals.get(name) if frame.f_code is function.__code__ else None
 
 
+def receiver_of(frame: FrameType) -> object:
+    """Return ``self`` if the frame is a call of a method, and otherwise None."""
+    return frame.f_locals.get("self")
+
+
 def running_pool_futures() -> list[Any]:
     """Return the futures of the ``concurrent.futures`` jobs that the calling thread is running.
 

@@ -33,7 +33,7 @@ def assert_replays(
             check fails. Defaults to 2.
 
     Raises:
-        AssertionError: The code diverges from the history, fails, or does not define the task.
+        AssertionError: The code diverges from the history, fails, or lacks the task or one of its compensations.
         InvalidRequest: ``history`` is not an exported history.
 
     Example:

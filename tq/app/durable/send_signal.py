@@ -76,6 +76,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
         note_submission(context, (name, fingerprint, [Submitted(id)]))
         return to_text(id)
     operation = create_operation(context, name, fingerprint)
+    operation.arguments = ((to, value), {})
 
     def send_and_record() -> Effects[bytes]:
         # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.

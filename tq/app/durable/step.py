@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from tq.app.call_limits import CallLimits
 from tq.app.durable.django_connections import find_django_connections
@@ -34,6 +34,7 @@ from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT, Context, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
+from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.mistakes import check_awaited, check_not_dropped
 from tq.worker.handlers import is_async_callable
@@ -138,14 +139,17 @@ class _BaseStep(Generic[P, R]):
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
         """Return the coroutine for an async step call, and warn if the calling code discards it without ``await``."""
+        site = None
         if (context := CURRENT.get(None)) is not None:
             check_awaited(context, self.identity.name, caller_frame(2))
             # tq tracks which coroutine started which, to know where a step's error is caught. The returned coroutine
             # may be run as a separate asyncio or trio task, so register the calling coroutine now as its parent.
             current_branch()
-        return self._run(args, kwargs)
+            if context.step_log is not None and context.step_log.is_rerun:
+                site = current_site()  # Such a separate task does not have the caller on its stack.
+        return self._run(args, kwargs, site)
 
-    async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], site: CallSite | None) -> R:
         """Return an async step's recorded outcome, or else await its function and record the result or error.
 
         Before the function starts, the broker must have stored all earlier records and this step's compensation.
@@ -159,7 +163,10 @@ class _BaseStep(Generic[P, R]):
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
-        call.has_undo = self.undo is not None
+        call.site = site
+        if self.undo is not None:
+            call.has_undo = True
+            call.declare_undo(self.undo)
         # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
         # ``arun_effects`` performs the waits that such a generator yields.
         if not call.begin_immediately():
@@ -253,7 +260,9 @@ class Step(_BaseStep[P, R]):
         # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
-        call.has_undo = self.undo is not None
+        if self.undo is not None:
+            call.has_undo = True
+            call.declare_undo(self.undo)
         # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
         # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
@@ -310,13 +319,22 @@ class StepDecorator(Protocol):
 
 
 class UndoStepDecorator(Protocol[P]):
-    """The decorator that ``step(undo=...)`` returns. The function must have the same parameters as the compensation."""
+    """The decorator that ``step(undo=...)`` returns.
+
+    The function must have the same parameters as the compensation. A method also has ``self``.
+    """
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
 
     @overload
     def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> Step[P, R]: ...
 
 
 @overload

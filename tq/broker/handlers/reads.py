@@ -40,6 +40,7 @@ from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import queries
 from tq.statemachine.views.listing import list_visible_tasks
+from tq.statemachine.views.open_undos import read_open_undos
 from tq.statemachine.views.task_view import view_bytes
 
 CRONS_PER_CHUNK: Final = 50
@@ -336,12 +337,15 @@ class ReadHandlers:
         return self.prepare_task(requester, queries.get_task(txn, id, parts, visibility_check(txn, requester)))
 
     def _add_inputs(self, requester: Requester, task: TaskView) -> int:
-        """Add the results that a task receives from other tasks to its view, and return their size in bytes."""
+        """Add a task's inputs from other tasks and its compensations to its view, and return their size in bytes."""
         txn, is_unrestricted = self._replica.txn, requester.principal.queues.is_unrestricted
         task["inputs"], size_bytes = queries.read_all_inputs(
             txn, task["id"], lambda id: is_unrestricted or is_task_visible(txn, requester, id)
         )
-        return size_bytes
+        task["undos"], undos_bytes = read_open_undos(
+            txn, task["id"], lambda queue: not requester.principal.queues.find_hidden([queue])
+        )
+        return size_bytes + undos_bytes
 
     def prepare_task(self, requester: Requester, task: ViewT) -> ViewT:
         """Complete a task's view for a response: add live data if the task is running, and remove what the caller may

@@ -34,10 +34,13 @@ from tq.util.quantities import pluralize
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
+    from tq.model.exported_history import ExportedHistory
     from tq.worker.handlers import LoadedApp
 
 CONCURRENCY: Final = 16
 """How many histories are replayed concurrently. A task that diverges spends most of its time waiting."""
+DEAD_TASKS_MAX: Final = 1_000
+"""How many of the latest dead tasks of each type are searched for compensations that have yet to run."""
 
 
 def register(app: typer.Typer) -> None:
@@ -85,10 +88,11 @@ def replay(
     """Check that the local code can continue the unfinished durable tasks.
 
     Run this before you deploy. It replays each task's step history, and lists the tasks that would diverge or fail,
-    with the arguments of the calls that have no record. No step runs and nothing is written to the cluster, but your
-    resources are created and the code outside of steps does run.
+    with the location and arguments of the calls that have no record. It also lists compensations that the code cannot
+    run, including those of dead tasks. No step runs and nothing is written to the cluster, but your resources are
+    created and the code outside of steps does run.
 
-    The exit code is 1 if a task would diverge or fail.
+    The exit code is 1 if a task would diverge or fail, or a compensation could not run.
 
     Example: tq replay billing.tasks --queue billing
     """
@@ -102,8 +106,12 @@ def replay(
         loaded = load_or_explain(app_path.resolve_app_path(module))
     with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
         task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
-        documents = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
-        reports = _replay_all(loaded, client, documents, call_timeout_s)
+        histories = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
+        reports = _replay_all(loaded, client, histories, call_timeout_s)
+        if not ids:
+            dead = _fetch_histories(client, _list_dead_ids(client, loaded, queue, type), None, may_be_purged=True)
+            with_undos = (history for history in dead if history.undos)
+            reports += _replay_all(loaded, client, with_undos, call_timeout_s, only_undos=True)
     counts = Counter(str(report.status) for report in reports)
     findings = [report for report in reports if report.status != "ok"]
     if common.output is Format.TABLE:
@@ -130,23 +138,37 @@ def _list_ids(client: Client, queue: str | None, type: str | None) -> Iterator[s
             return
 
 
+def _list_dead_ids(client: Client, loaded: LoadedApp, queue: str | None, type: str | None) -> Iterator[str]:
+    """Yield the IDs of the app's latest dead durable tasks, whose compensation may be delayed by ``undo_after``."""
+    for handler in loaded.handlers:
+        if handler.is_durable and type in (None, handler.type):
+            for task in client.list_all(state="dead", queue=queue, type=handler.type, limit=DEAD_TASKS_MAX):
+                yield task.id
+
+
 def _fetch_histories(
     client: Client, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[ExportedHistory]:
     """Yield each task's exported step history, and also save it in ``directory`` if that is set.
 
     With ``may_be_purged``, a task that no longer exists is skipped instead of raising ``NotFound``.
     """
+    from tq.model.exported_history import ExportedHistory
+
+    is_warned = False
     for id in ids:
         try:
-            document = client.export_history(id)
+            history = ExportedHistory.from_json(client.export_history(id, undo_arguments=True))
         except NotFound:
             if may_be_purged:
                 continue
             raise
         if directory is not None:
-            _save(directory, id, document)
-        yield document
+            _save(directory, id, history.without_undo_arguments().to_json())
+        if history.undos is None and not is_warned:
+            is_warned = True
+            print_message("compensations are not checked, because the broker is too old to list them")
+        yield history
 
 
 def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
@@ -160,7 +182,12 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
 
 
 def _replay_all(
-    loaded: LoadedApp, client: Client, documents: Iterator[dict[str, Any]], call_timeout_s: float
+    loaded: LoadedApp,
+    client: Client,
+    histories: Iterator[ExportedHistory],
+    call_timeout_s: float,
+    *,
+    only_undos: bool = False,
 ) -> list[Any]:
     """Replay each step history against the app's code, and return one report for each task.
 
@@ -169,7 +196,6 @@ def _replay_all(
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    from tq.model.exported_history import ExportedHistory
     from tq.runtime.trio_order import fifo_scheduling
     from tq.worker.durable.dry_run import read_only, replay_history
     from tq.worker.log import configure_logging
@@ -178,6 +204,8 @@ def _replay_all(
     reports: list[Any] = []
     # As in a worker, trio must run coroutines in a fixed order (`fifo_scheduling`), so that replays are repeatable.
     with read_only(loaded, client), fifo_scheduling(), ThreadPoolExecutor(CONCURRENCY) as pool:
-        while batch := [ExportedHistory.from_json(document) for document in islice(documents, CONCURRENCY)]:
-            reports += pool.map(partial(replay_history, loaded, patience_s=call_timeout_s), batch)
+        while batch := list(islice(histories, CONCURRENCY)):
+            reports += pool.map(
+                partial(replay_history, loaded, patience_s=call_timeout_s, only_undos=only_undos), batch
+            )
     return reports

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import Any, Final
 
 from tq.model.step_record import Kind, StepRecord
+from tq.worker.durable.call_sites import CallSite
 from tq.worker.durable.history import AttemptHistory, Entry, History
 
 RecordTest = Callable[[StepRecord], bool]
@@ -40,7 +41,8 @@ class Call:
         same_call: Tests whether a record was made by an equal call, although after another step.
         can_use: Tests whether an operator may assign another call's entry to this one. None selects the
             default test.
-        arguments: The positional and keyword arguments of a step, for local reports. They are never stored.
+        arguments: The positional and keyword arguments of the call, for local reports. They are never stored.
+        site: The line that made the call. It is set only if the call may be held.
         entry: The matched entry.
         resolution: The row number of the resolution that let this call run as new.
     """
@@ -58,6 +60,7 @@ class Call:
     same_call: RecordTest | None = None
     can_use: EntryTest | None = None
     arguments: tuple[tuple[Any, ...], dict[str, Any]] = ((), {})
+    site: CallSite | None = None
     entry: Entry | None = None
     resolution: int | None = None
 
@@ -179,12 +182,16 @@ class Matcher:
         matches its entry exactly. ``held`` lists the calls that are waiting because they had no exact match. Return
         None unless exactly one of them has the entry's name and is otherwise equal to the recorded call.
         """
-        key, entry = next(iter(self.unmatched.items()))
-        calls = [call for call in held if call.name == entry.first_record.name and call.entry is None]
-        if len(calls) != 1 or not _is_same_call(calls[0], entry.first_record):
-            return None
-        self._bind(calls[0], key)
-        return calls[0]
+        call = self.find_same_call(held)
+        if call is not None:
+            self._bind(call, next(iter(self.unmatched)))
+        return call
+
+    def find_same_call(self, held: Collection[Call]) -> Call | None:
+        """Return the call that ``match_same_call`` would match, without matching it."""
+        record = next(iter(self.unmatched.values())).first_record
+        calls = [call for call in held if call.name == record.name and call.entry is None]
+        return calls[0] if len(calls) == 1 and _is_same_call(calls[0], record) else None
 
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.
