@@ -14,7 +14,7 @@ from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from tq.app.call_limits import CallLimits
-from tq.app.durable.django_connections import find_django_connections
+from tq.app.durable.django_connections import close_broken_connections, find_django_connections
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
@@ -259,6 +259,7 @@ class Step(_BaseStep[P, R]):
             return run_effects(nested_limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
         # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
+        close_broken_connections()
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
         if self.undo is not None:
             call.has_undo = True

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import attrs
 
+from tq.app.durable.django_connections import close_broken_connections
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.limit_resumption import Resumption
 from tq.app.durable.sleep import wait_until
@@ -78,7 +79,8 @@ def run_tries(
     Each try first waits for the step's ``limits``. A try that pauses a limit is repeated, and is not recorded.
     """
     step_log = call.step_log
-    blocking = awaited = function  # It is called for a `def` step, and awaited for an `async def` step.
+    # The function is called for a `def` step, and awaited for an `async def` step.
+    blocking, awaited = partial(_call_in_this_thread, function), function
     if policy.timeout_ms is not None:
         blocking = partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms)
         awaited = partial(await_with_timeout, function, call.name, policy.timeout_ms)
@@ -117,6 +119,12 @@ def run_tries(
             # Store the failed try inside the block, because a task with a running step cannot be suspended.
             yield flush_step_log(step_log)
         has_paused, wake_ms = False, step_log.stored_ms + backoff_ms
+
+
+def _call_in_this_thread(function: Callable[[], Any]) -> Any:
+    if CURRENT_TRY.get():
+        close_broken_connections(is_retry=True)
+    return function()
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:

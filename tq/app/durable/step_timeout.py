@@ -14,6 +14,7 @@ from contextvars import copy_context
 from typing import Any, Final
 
 from tq.app.durable.django_connections import find_django_connections
+from tq.app.durable.django_context import with_django_context
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
@@ -61,7 +62,7 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
     The wait for the thread is limited in real time. The call's duration is also measured with ``now_ms``, the worker's
     clock, which is virtual under ``tq.testing``. Exceeding the limit on either clock is a timeout.
     """
-    thread, clock = _StepThread(function, now_ms), RealClock()
+    thread, clock = _StepThread(with_django_context(function), now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
     try:
         thread.start()

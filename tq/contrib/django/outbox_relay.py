@@ -47,6 +47,7 @@ class DjangoDatabase(Database):
         # The watchdog is a thread that shuts the connection down if the server stops responding. Django's connections
         # are thread-local, so the connection in use is stored here, where the watchdog can reach it.
         self._watched: Any = None
+        self._pooled_settings: dict[Any, Any] = {}  # The original settings of the connections that bypass a pool.
         self._watchdog = Watchdog(lambda: self._watched.connection)
 
     @property
@@ -83,11 +84,17 @@ class DjangoDatabase(Database):
                 yield
 
     def _connect(self) -> None:
-        """Open this thread's connection in autocommit mode, with a connection timeout on PostgreSQL."""
+        """Open this thread's connection in autocommit mode, with a connection timeout on PostgreSQL.
+
+        It bypasses Django's pool. If a server forked after the pool was opened, its workers would share sessions.
+        """
         wrapper = self._wrapper
         shared = wrapper.settings_dict  # All threads use this dictionary, so it must not be modified.
+        if self.is_postgresql and shared["OPTIONS"].get("pool"):
+            self._pooled_settings[wrapper] = shared  # Django also reads the option when it closes the connection.
+            shared = shared | {"OPTIONS": shared["OPTIONS"] | {"pool": False}}
         options = shared["OPTIONS"]
-        if self.is_postgresql and not options.get("pool"):  # A pool is shared, too, and has its own timeout.
+        if self.is_postgresql:
             options = options | build_timeout_parameter(options)
         wrapper.settings_dict = shared | {"OPTIONS": options, "AUTOCOMMIT": True}
         try:
@@ -136,6 +143,7 @@ class DjangoDatabase(Database):
             self._wrapper.close()
         except Error as error:  # Django has discarded the connection nevertheless.
             log.debug("cannot close the outbox database connection: %s", self.redact(str(error)))
+        self._wrapper.settings_dict = self._pooled_settings.pop(self._wrapper, self._wrapper.settings_dict)
 
 
 @contextmanager

@@ -19,7 +19,10 @@ from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
+from tq.app.durable.django_connections import close_broken_connections
+from tq.app.streams import CURRENT_TRY
 from tq.worker.attempts.open_steps import StepTrackingPool
+from tq.worker.durable.branches import CURRENT_STEP
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -72,12 +75,18 @@ class _Borrower(Executor):
         self._take = take
         self._prepare = prepare
         self._is_prepared = False
+        self._latest_try: object = None
 
     def submit(self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+        step, failed_tries = CURRENT_STEP.get(), CURRENT_TRY.get()
+
         def run() -> T:
             if not self._is_prepared:
                 self._prepare()
                 self._is_prepared = True
+            if step is not None and (step, failed_tries) != self._latest_try:
+                self._latest_try = step, failed_tries
+                close_broken_connections(is_retry=failed_tries > 0)
             return function(*arguments, **keywords)
 
         if self.thread is None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable, Iterator
+from contextvars import Context
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.core.cache import caches
 from django.db import connections, transaction
+from django.test import override_settings
 
 from tests.unit.contrib.django_site import FILES
 from tests.unit.worker.jobs import create_context
@@ -89,6 +92,21 @@ def test_consecutive_tasks_reuse_a_thread_but_leftover_coroutines_do_not():
         assert await leftovers[0] is not thread
 
     asyncio.run(main())
+
+
+def test_attempts_reuse_only_idle_caches_of_the_current_settings():
+    def run(function):
+        return Connections().around(create_context(1), function)
+
+    def find():
+        return caches["default"]
+
+    local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+    with override_settings(CACHES={"unused": {"BACKEND": "no.such"}, "default": local}):
+        first, concurrent = Context().run(run, lambda: (find(), Context().run(run, find)))
+        assert Context().run(run, find) is first is not concurrent
+        assert find() is run(find)  # A test keeps its own object, which it may have patched.
+    assert Context().run(run, find) not in (first, concurrent)
 
 
 def leave_transaction_open():

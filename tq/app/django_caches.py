@@ -1,0 +1,71 @@
+"""Lets attempts and steps reuse Django's cache objects, and with them their connections, without importing Django.
+
+Django keeps these objects in context variables, which end with each attempt. A set of them is therefore lent to one
+attempt at a time, so there are never more sets than concurrent attempts and step threads.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import attrs
+
+
+@attrs.define
+class _CacheSet:
+    """Cache objects by alias, which are valid only for this ``CACHES`` setting and in this process."""
+
+    settings: object
+    pid: int
+    caches: dict[str, Any] = attrs.field(factory=dict)
+
+
+_IDLE: Final[list[_CacheSet]] = []  # A stack, so that few connections stay in use under a light load.
+
+
+@contextmanager
+def borrow_caches() -> Iterator[None]:
+    """Install cache objects in the current context, which must end with the block."""
+    caches = getattr(sys.modules.get("django.core.cache"), "caches", None)
+    if caches is None or not sys.modules["django.conf"].settings.configured:
+        yield
+        return
+    inherited = caches.all(initialized_only=True)  # These belong to the importing thread, or to a test.
+    borrowed = _take(caches.settings)
+    for alias in caches:
+        # The objects are created in advance, because those that a child coroutine created could not be collected.
+        try:
+            if inherited and caches[alias] in inherited:
+                continue
+            if alias not in borrowed.caches:
+                borrowed.caches[alias] = caches.create_connection(alias)
+        except Exception:  # noqa: BLE001, S112  # Django raises the error again in the tasks that use this cache.
+            continue
+        if not _is_memcached(borrowed.caches[alias]):
+            caches[alias] = borrowed.caches[alias]
+    try:
+        yield
+    finally:
+        for cache in caches.all(initialized_only=True):
+            if _is_memcached(cache) and cache not in inherited:
+                cache.close()  # Django does the same after each request.
+        _IDLE.append(borrowed)
+
+
+def _take(settings: object) -> _CacheSet:
+    with suppress(IndexError):
+        while True:
+            idle = _IDLE.pop()
+            if idle.settings is settings and idle.pid == os.getpid():
+                return idle
+    return _CacheSet(settings, os.getpid())
+
+
+def _is_memcached(cache: object) -> bool:
+    """Return whether this is a Memcached backend, which is not thread-safe and fails once on a stale connection."""
+    module = sys.modules.get("django.core.cache.backends.memcached")
+    return isinstance(cache, getattr(module, "BaseMemcachedCache", ()))

@@ -1,0 +1,44 @@
+"""Carries Django's active settings into a step's thread, without importing Django.
+
+Copying the context variables is not enough, because asgiref hides their values from other threads.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from tq.app.django_caches import borrow_caches
+
+_ACTIVE_VALUES: Final = (
+    ("django.utils.translation", "get_language", "activate"),
+    ("django.utils.timezone", "get_current_timezone", "activate"),
+    ("django.urls", "get_urlconf", "set_urlconf"),
+    ("django.urls", "get_script_prefix", "set_script_prefix"),
+)
+"""The module, the getter and the setter of each value."""
+
+
+def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a function for another thread, so that it has this thread's language, time zone and URL settings."""
+    if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
+        return function
+    values = [
+        (module, getter, setter, getattr(module, getter)())
+        for name, getter, setter in _ACTIVE_VALUES
+        if hasattr(module := sys.modules.get(name), getter) and hasattr(module, setter)
+    ]
+
+    def call() -> Any:
+        for module, getter, setter, value in values:
+            if getattr(module, getter)() == value:
+                continue
+            if getter == "get_language" and value is None:  # `activate(None)` does nothing.
+                sys.modules["django.utils.translation"].deactivate_all()
+            else:
+                getattr(module, setter)(value)
+        with borrow_caches():
+            return function()
+
+    return call
