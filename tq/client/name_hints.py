@@ -64,6 +64,9 @@ RETRY_HINTS: Final = {
 
 TASK_HINTS: Final = {
     "delay": "`task.submit(...)`",
+    "enqueue": "`task.submit(...)`",
+    "aenqueue": "`await task.asubmit(...)`",
+    "using": "`task.options(...)`",
     "apply_async": "`task.options(...).submit(...)`",
     "apply": "a plain call, `task(...)`, to run the function in this process",
     "s": "`task.task(...)` to prepare a call, and `.then(next_task)` to chain calls",
