@@ -237,7 +237,10 @@ class Authenticator:
             principal, _admin_key = self._resolve(api_keys.parse(text))
         except InvalidRequest:
             return UNAUTHENTICATED
-        return principal or UNAUTHENTICATED
+        if principal is None:
+            return UNAUTHENTICATED
+        self._last_used_ms[principal_id(principal)] = self._clock.wall_ms()
+        return principal
 
     def create_login(self, requester: Requester) -> Login | None:
         """Create a temporary login token for a connection that authenticated with an API key.

@@ -81,7 +81,7 @@ class CronHandlers:
         ):
             raise PermissionDenied(
                 f"schedule {name!r} is declared in an app's code, so changing it requires the operate permission. "
-                "Change the code, or use a key with that permission",
+                "Change the code, or use a key with the `operator` role",
                 detail={"needed": ["operate"]},
             )
         if change == "run":

@@ -117,16 +117,17 @@ def _key_to_json(key: Any) -> dict[str, Any]:
 def create(
     context: typer.Context,
     name: Annotated[str, typer.Option("--name", "-n", metavar="NAME", help="Human-readable name of the API key.")],
-    role: Annotated[
-        str,
+    roles: Annotated[
+        list[str] | None,
         typer.Option(
             "--role",
             metavar="|".join(ROLES),
             help="The key's permissions: app (submit and read tasks), scheduler (app permissions, plus its own "
             "schedules), worker (run and submit tasks), viewer (read only), operator (app permissions, plus "
-            "operations such as pausing queues) or admin (everything).",
+            "operations such as pausing queues) or admin (everything). To combine roles, separate them with commas or "
+            "repeat the option. Defaults to app.",
         ),
-    ] = "app",
+    ] = None,
     field_values: Any = None,
     key_file: KeyFile = None,
     common: CommonOptions = DEFAULT_OPTIONS,
@@ -139,12 +140,14 @@ def create(
     Example: tq keys create --name ci --key-file ci.key --expires 90d
     """
     completion.check_name("--name", name)
-    if role not in ROLES:
-        raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
+    names = [role.strip() for role in ",".join(roles or ["app"]).split(",")]
+    for role in names:
+        if role not in ROLES:
+            raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
     limits = parse_fields(KEY, field_values, {"rate": _parse_rate})
     with connect(context, common) as client:
         secret = None if key_file is None else _read_or_create_secret(key_file)
-        created = client.create_key(name, role, key=secret, **limits)
+        created = client.create_key(name, ",".join(names), key=secret, **limits)
     _print_new_key(created, key_file, common.output)
 
 

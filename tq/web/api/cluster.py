@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import NAMES, ROLES, Permission
+from tq.auth.permissions import NAMES, ROLE_CHOICES, Permission
 from tq.client.models import FailureGroup, History, WorkerInfo
 from tq.client.operations.api_keys import KEEP_DEFAULT, Change, KeyInfo
 from tq.model import admin_options
@@ -141,7 +141,7 @@ async def create_key(
     context: RequestContext,
     name: Annotated[str, Name()],
     role: Annotated[
-        str | list[str], OneOf(string=Choice(*ROLES), array=Array(Choice(*NAMES), 1, len(NAMES), is_unique=True))
+        str | list[str], OneOf(string=Choice(*ROLE_CHOICES), array=Array(Choice(*NAMES), 1, len(NAMES), is_unique=True))
     ] = "app",
     queues: Annotated[list[str] | None, Array(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
     **more: Annotated[Any, build_validators(admin_options.KEY)],

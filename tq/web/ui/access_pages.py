@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from tq.auth import api_keys
-from tq.auth.permissions import ROLES, names_of
+from tq.auth.permissions import ROLE_CHOICES, from_roles, names_of
 from tq.errors import TqError, WrongHost
 from tq.system import RealRandom
 from tq.web.api.http import read_form
@@ -68,7 +68,7 @@ async def show_keys(page: PageRequest, new_key: Any = None) -> Response:
     double click, therefore creates only one key.
     """
     keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
-    roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
+    roles = [(role, ", ".join(names_of(from_roles(role)))) for role in ROLE_CHOICES]
     return page.render(
         "keys.html",
         keys=list(reversed(keys)),

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 import attrs
 from starlette.responses import Response
 
-from tq.auth.permissions import names_of
+from tq.auth.permissions import Permission, suggest_role
 from tq.client.models import Job, TaskInfo
 from tq.client.operations.durable_tasks import Resolved
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated
@@ -220,8 +220,10 @@ def _get_selection_action(page: PageRequest) -> selection.SelectionAction:
     if action is None:
         raise NotFound("the web UI has no action at this address")
     if not may_run(page, action.operation):
-        needed = " or ".join(names_of(OPERATIONS_BY_NAME[action.operation].permissions))
-        raise PermissionDenied(f"your API key may not {action.name} tasks. Sign in with a key that has `{needed}`")
+        role = suggest_role(Permission.READ, OPERATIONS_BY_NAME[action.operation].permissions)
+        raise PermissionDenied(
+            f"your API key may not {action.name} tasks. Sign in with a key that has the `{role}` role"
+        )
     return action
 
 
