@@ -1,7 +1,7 @@
 """``as_completed``, which yields handles in the order in which their tasks finish.
 
 A single event subscription serves all handles. Each task's state is read once, and no further request is sent until a
-task finishes.
+task finishes. A worker's API key may not subscribe to events, so the states are then polled.
 
 A durable task records the order in its step history, so that a replay yields the same order. It is suspended while it
 waits.
@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
 from tq.app.async_bridge import call_in_thread
@@ -20,16 +22,26 @@ from tq.app.durable.effects import flush_step_log
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
-from tq.app.effects import Effect, Effects, arun_effects, run_effects
+from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
+from tq.app.state_polling import StatePoller, select_finished
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskEvent
-from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, InvalidState, WaitTimeout
+from tq.client.sync_client import Client
+from tq.errors import (
+    Backpressure,
+    BrokerUnavailable,
+    InvalidRequest,
+    InvalidState,
+    PermissionDenied,
+    Unsupported,
+    WaitTimeout,
+)
 from tq.model import step_record
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
-from tq.worker.context import Context, waiting_for_tasks
+from tq.worker.context import CURRENT, Context, waiting_for_tasks
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.suspension import ActiveWait
 
@@ -66,6 +78,7 @@ class Completed(Generic[T]):
         self._deadline_ms: int | None = None  # Set when the wait begins.
         self._now_ms: Callable[[], int] | None = None  # The clock of the deadline, which is set with it.
         self._events: Any = None  # The subscription to task events, or None if a new one is needed.
+        self._poller: StatePoller | None = None  # Replaces the subscription if the API key does not allow one.
         self._is_durable = False  # Whether the caller is a task with a step history.
         self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
         # A suspended durable task is woken when one of these tasks finishes. Each value tells whether cancelling the
@@ -96,27 +109,8 @@ class Completed(Generic[T]):
         return handle
 
     def next_ended(self) -> TaskHandle[T] | None:
-        """Block until another task has finished and return its handle, or return None if no task is left.
-
-        The first call subscribes to task events and only then reads the current states, so that no completion is
-        missed. ``_ready`` holds the finished handles that have not been returned yet.
-        """
-        while not self._ready and self._unfinished:
-            client = self._app.client
-            if self._events is None:
-                self._start_timeout(client)
-                self._events = client.events(timeout=self._poll_s, kind=FINAL_EVENTS)
-                self._collect_finished(client.states([*self._unfinished]))
-                continue
-            try:
-                self._on_event(next(self._events, None))
-            except Backpressure:
-                self._events = None  # The events were not read in time, so subscribe again.
-        if self._ready:
-            return self._ready.popleft()
-        if self._events is not None:
-            self._events.close()
-        return None
+        """Block until another task has finished and return its handle, or return None if no task is left."""
+        return run_effects(self._next_finished(lambda: self._app.client))
 
     # ---- Asynchronous iteration ----------------------------------------------------------------------
 
@@ -143,24 +137,49 @@ class Completed(Generic[T]):
             client: Any = self._app.async_client
         except InvalidState:  # Outside `async with app`, run the blocking form of this method in a thread.
             return await call_in_thread(self.next_ended)
+        return await arun_effects(self._next_finished(lambda: client))
+
+    # ---- Shared helpers ------------------------------------------------------------------------------
+
+    def _next_finished(self, get_client: Callable[[], Any]) -> Effects[TaskHandle[T] | None]:
+        """Wait until ``_ready`` has a finished handle and return it, or return None if no task is left."""
         while not self._ready and self._unfinished:
-            if self._events is None:
-                # Subscribe before reading the current states, so that no completion is missed.
-                self._start_timeout(client)
-                self._events = await client.events(timeout=self._poll_s, kind=FINAL_EVENTS)
-                self._collect_finished(await client.states([*self._unfinished]))
-                continue
-            try:
-                self._on_event(await anext(self._events, None))
-            except Backpressure:
-                self._events = None  # The events were not read in time, so subscribe again.
+            if self._poller is not None:
+                for id in (yield from self._poller.poll([*self._unfinished], self._poll_s)):
+                    self._mark_finished(id)
+                self._check_time()
+            elif self._events is None:
+                yield from self._start_watching(get_client())
+            else:
+                try:
+                    self._on_event((yield Effect(lambda: next(self._events, None), lambda: anext(self._events, None))))
+                except Backpressure:
+                    self._events = None  # The events were not read in time, so subscribe again.
         if self._ready:
             return self._ready.popleft()
         if self._events is not None:
-            await self._events.close()
+            yield Effect(self._events.close, self._events.close)
         return None
 
-    # ---- Shared helpers ------------------------------------------------------------------------------
+    def _start_watching(self, client: Any) -> Effects[None]:
+        """Subscribe to task events and only then read the current states, so that no completion is missed."""
+        self._start_timeout(client)
+        if (yield from self._may_subscribe()):
+            subscribe = partial(client.events, timeout=self._poll_s, kind=FINAL_EVENTS)
+            with suppress(PermissionDenied):
+                self._events = yield Effect(subscribe, subscribe)
+        if self._events is None:
+            self._poller = StatePoller(self._app)
+        ids = [*self._unfinished]
+        for id in select_finished(ids, (yield from client_call(self._app, Client.states, ids))):
+            self._mark_finished(id)
+
+    def _may_subscribe(self) -> Effects[bool]:
+        """Return False inside a task whose API key lacks ``read``. The broker would log each refusal as a warning."""
+        if CURRENT.get(None) is not None:
+            with suppress(Unsupported):  # A broker without this request has no API keys.
+                return "read" in (yield from client_call(self._app, Client.who_am_i)).permissions
+        return True
 
     def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
         """Return the next finished task's handle inside a durable task, or None if no task is left.
@@ -250,15 +269,6 @@ class Completed(Generic[T]):
             self._now_ms = (getattr(client, "clock", None) or SteadyClock()).monotonic_ms
             self._deadline_ms = self._now_ms() + round(self._timeout * 1000)
 
-    def _collect_finished(self, states: list[str | None]) -> None:
-        """Mark the tasks that had already finished or were purged when the event subscription started.
-
-        ``states`` has the current state of each task in ``_unfinished``, in the same order. None means a purged task.
-        """
-        for id, state in zip([*self._unfinished], states, strict=True):
-            if state is None or state in FINAL_STATE_NAMES:
-                self._mark_finished(id)
-
     def _mark_finished(self, id: str) -> None:
         """Queue a finished task's handle to be returned, and stop waiting for that task."""
         self._ready.append(self._unfinished.pop(id))
@@ -271,8 +281,6 @@ class Completed(Generic[T]):
         """
         if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
             self._mark_finished(event.id)
-        elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
-            raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
         # Without a timeout there is no poll interval, so None means that the event stream has ended. The exception is a
         # caller with a step history (`_is_durable`), which always polls.
         elif event is None and self._timeout is None and not self._is_durable:
@@ -282,7 +290,15 @@ class Completed(Generic[T]):
             )
         if not self._events.complete:  # Events were lost, so the caller must subscribe and read all states again.
             self._events = None
-        if self._is_durable and not self._ready and self._is_poll_over():
+        self._check_time()
+
+    def _check_time(self) -> None:
+        """End a wait that has found no finished task, if its deadline or a durable task's poll interval has passed."""
+        if self._ready:
+            return
+        if self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
+            raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
+        if self._is_durable and self._is_poll_over():
             raise _PollOver  # Return to the durable wait, which checks whether to suspend the task.
 
     def _is_poll_over(self) -> bool:

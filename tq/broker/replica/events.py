@@ -26,7 +26,9 @@ from tq.model import cbor
 from tq.protocol.event_filter import EventFilter
 from tq.protocol.messages import Event
 from tq.statemachine.event_batch import EventBatch, EventRun
-from tq.statemachine.results import ApplyResult
+from tq.statemachine.results import GROUP_EVENTS, ApplyResult
+from tq.statemachine.tasks import tombstones
+from tq.statemachine.views import queries
 
 SUBSCRIBER_OUT_BYTES_MAX = 4 * limits.MIB
 FRAME_EVENTS_MAX = 500
@@ -38,6 +40,8 @@ ROWS_PER_COST_UNIT: Final = 10  # Building this many rows costs one unit.
 Row = list[Any]
 """An event: ``[index, ordinal, kind, id, time_ms, queue, type, fence, extra]``."""
 ORDINAL_COLUMN = 1
+KIND_COLUMN = 2
+ID_COLUMN = 3
 QUEUE_COLUMN = 5
 
 
@@ -66,9 +70,12 @@ class EntryEvents:
         first_ordinal = 0
         for run in self.events.runs:
             queue_name, _type_name = names = self._names(run)
-            if queue_name in queues and (event_filter is None or event_filter.matches(run.kind, *names)):
+            is_visible = queue_name in queues
+            if (is_visible or run.kind in GROUP_EVENTS) and (
+                event_filter is None or event_filter.matches(run.kind, *names)
+            ):
                 for event_ordinal, (id, fence) in enumerate(zip(run.ids, _fences(run), strict=False), first_ordinal):
-                    if event_ordinal > after_ordinal:
+                    if event_ordinal > after_ordinal and (is_visible or self._is_group_within(id, queues)):
                         rows.append([self.index, event_ordinal, run.kind, id, self.time_ms, *names, fence, run.extra])
             first_ordinal += len(run.ids)
         return rows
@@ -90,6 +97,17 @@ class EntryEvents:
                         rows_by_id.setdefault(id, []).append(row)
             first_ordinal += len(run.ids)
         return rows_by_id
+
+    def is_row_within(self, row: Row, queues: QueueScope) -> bool:
+        if row[QUEUE_COLUMN] in queues:
+            return True
+        return row[KIND_COLUMN] in GROUP_EVENTS and self._is_group_within(row[ID_COLUMN], queues)
+
+    def _is_group_within(self, id: bytes, queues: QueueScope) -> bool:
+        """Return whether a group has members, and all are in these queues. A group's events name no queue."""
+        txn = self.applier.txn
+        used = queries.queues_of(txn, id) or tombstones.queues_of(txn, id) or ()
+        return bool(used) and not queues.find_hidden(used)
 
     def _names(self, run: EventRun) -> tuple[str, str]:
         """Return the queue name and task type name of a series of similar events, which stores them as numbers."""
@@ -321,7 +339,7 @@ class EventStream:
                     row
                     for row in rows
                     if row[ORDINAL_COLUMN] > after_ordinal
-                    and row[QUEUE_COLUMN] in queues
+                    and batch.is_row_within(row, queues)
                     and (event_filter is None or event_filter.matches_row(row))
                 ]
             elif after_ordinal >= 0 or event_filter is not None or not queues.is_unrestricted:
