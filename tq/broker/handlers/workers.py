@@ -19,11 +19,11 @@ from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import (
     check_queues,
     find_hidden_leases,
-    find_hidden_specs,
     is_task_visible,
     merge_hidden,
     redact_outcomes,
 )
+from tq.broker.authz.stored_tasks import restrict_undo
 from tq.broker.core.deferred_replies import ResultCallback, join_results, make_responder
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
@@ -380,12 +380,12 @@ class WorkerHandlers:
         self._leadership.leases.touch(message.session)
         undos = [undo for _id, _fence, _number, _record, undo, _progress in items if undo is not None]
         if undos:
-            # Each check returns an error for every task that it rejects. Raise the first error, if there is one.
-            for rejected in (
-                *secret_scan.check_specs(undos).values(),
-                *find_hidden_specs(self._replica.txn, requester, undos).values(),
-            ):
+            for rejected in secret_scan.check_specs(undos).values():
                 raise rejected
+            items = [
+                [*fields, undo and restrict_undo(self._replica.txn, requester, undo), progress]
+                for *fields, undo, progress in items
+            ]
         size = sum([len(record) for _id, _fence, _number, record, _undo, _progress in items]) + sum(map(len, undos))
         check_batch_bytes("items", size, "step records")
         items, hidden = self._split_hidden(requester, items)
