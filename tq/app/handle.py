@@ -181,6 +181,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         Raises:
             NotFound: The task is unknown or no longer retained.
             InvalidState: The task cannot be retried, for example because it is unfinished or has completed.
+            PermissionDenied: The API key lacks the ``operator`` role.
         """
         self._raise_if_rejected()
         return self._app.client.retry(self._submitted.raw_id, delay=delay)

@@ -242,6 +242,11 @@ CASES: list[tuple[Message, str]] = [
         "0000002a 0d 870650bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb8150000102030405060708090a0b0c0d0e0ff6f600f5",
     ),
     (
+        m.RetryTasks(6, OP, [ID], parent=[ID, 7, b"s", 1]),
+        "00000040 0d 880650bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb8150000102030405060708090a0b0c0d0e0ff6f600f4"
+        "8450000102030405060708090a0b0c0d0e0f07417301",
+    ),
+    (
         m.RetryTasks(6, OP, None, {"state": "dead"}, 100, 60000),
         "00000026 0d 860650bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbf6a16573746174656464656164186419ea60",
     ),

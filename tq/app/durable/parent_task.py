@@ -1,30 +1,45 @@
-"""Performs a durable task's submissions in its name (``tq/client/parent_task.py``)."""
+"""Performs a durable task's submissions and retries in its name (``tq/client/parent_task.py``)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from contextvars import ContextVar
+from typing import Any, TypeVar
 
 from tq.app.effects import Effect
-from tq.client.parent_task import PARENT_TASK
+from tq.client.parent_task import FIND_ORIGIN, PARENT_TASK
 from tq.worker.context import Context
 
 T = TypeVar("T")
+V = TypeVar("V")
 
 
 def as_parent(context: Context | None, effect: Effect[T]) -> Effect[T]:
     """Return an effect whose submissions name the task as their parent, if the task has a step history."""
     if context is None or context.step_log is None:
         return effect
+    return _with_variable(PARENT_TASK, context.id_bytes, effect)
 
+
+def retrying_children(context: Context, effect: Effect[T]) -> Effect[T]:
+    """Return an effect that may retry the task's own children with a worker's API key."""
+
+    def find_origin(id: bytes) -> list[Any] | None:
+        origin = context.ensure_step_log().waits.child_origins.find(context.id_bytes, id)
+        return None if origin is None else [context.id_bytes, context.fence, *origin]
+
+    return _with_variable(FIND_ORIGIN, find_origin, effect)
+
+
+def _with_variable(variable: ContextVar[V], value: V, effect: Effect[T]) -> Effect[T]:
     @contextmanager
     def naming_parent() -> Iterator[None]:
-        token = PARENT_TASK.set(context.id_bytes)
+        token = variable.set(value)
         try:
             yield
         finally:
-            PARENT_TASK.reset(token)
+            variable.reset(token)
 
     def run() -> T:
         with naming_parent():

@@ -15,13 +15,14 @@ from tq.errors import (
     InvalidRequest,
     InvalidState,
     NotFound,
+    PermissionDenied,
     RemoteError,
     TaskCancelled,
     TaskFailed,
     TqError,
     WaitTimeout,
 )
-from tq.model.enums import NO_FAILURE, PURGED, Reason
+from tq.model.enums import FINAL_STATE_NAMES, NO_FAILURE, PURGED, Reason
 from tq.worker.context import waiting_for_tasks
 
 R = TypeVar("R")
@@ -114,6 +115,7 @@ class WorkflowHandle(TaskHandle[R]):
         Raises:
             InvalidState: The workflow has no task that can be retried.
             NotFound: The workflow is no longer retained.
+            PermissionDenied: The API key lacks the ``operator`` role.
         """
         return run_effects(self._retry_steps(delay))
 
@@ -137,6 +139,13 @@ class WorkflowHandle(TaskHandle[R]):
                 is_retried = True
             # The step has completed, or retrying an earlier step has already revived it.
             except (InvalidState, NotFound) as error:
+                last_error = error
+            except PermissionDenied as error:
+                # A worker may retry only its task's own children. Another step matters only if it has failed.
+                (state,) = yield from client_call(self.app, Client.states, [step.id])
+                if state in FINAL_STATE_NAMES and state != "completed":
+                    error.detail["id"] = step.id
+                    raise
                 last_error = error
         if last_error is not None and not is_retried:
             raise last_error
@@ -325,6 +334,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
         Raises:
             InvalidState: No member can be retried.
+            PermissionDenied: The API key lacks the ``operator`` role.
         """
         return self.retry(delay=delay)
 

@@ -10,14 +10,13 @@ from typing import Any, Final
 
 import attrs
 
-from tq.auth.permissions import Permission, names_of, note_prefix
+from tq.auth.permissions import Permission, names_of, note_prefix, suggest_role
 from tq.broker.authz.queue_filter import check_queues
 from tq.broker.core.principal import UNAUTHENTICATED, Principal
 from tq.broker.core.requester import Requester
 from tq.broker.leader.leases import LeaseTable, session_lost_error
 from tq.errors import BrokerUnavailable, PermissionDenied, RateLimited, Unauthenticated
 from tq.protocol import messages as m
-from tq.protocol.access import AccessRule
 from tq.system import Clock
 
 BURST_S: Final = 1.0
@@ -55,6 +54,8 @@ class Authorizer:
         elif isinstance(message, m.Hooks) and message.remove is not None:
             rule = message.REMOVE_ACCESS
             required = rule.permissions
+        elif isinstance(message, m.RetryTasks) and message.parent is not None:
+            required |= Permission.WORK  # The leader checks the claimed parent (``child_retries.py``).
         uses_private_entries = _uses_only_private_entries(principal, message)
         # Each API key has a private prefix in the key-value store. A request that stays within that prefix is also
         # allowed with the OPERATE permission, and queue restrictions do not apply to it. Having any one of the
@@ -67,7 +68,7 @@ class Authorizer:
                     "this cluster requires an API key, and the client did not send a valid one. Set `api_key=`, "
                     "TQ_API_KEY or TQ_API_KEY_FILE in the client"
                 )
-            raise _permission_denied(principal, rule, required)
+            raise permission_denied(principal, rule.action, required)
         if not principal.queues.is_unrestricted and not uses_private_entries:
             check_queues(requester, rule.queues(message))
         if principal.key in self.revoking_keys:
@@ -114,12 +115,13 @@ def _uses_only_private_entries(principal: Principal, message: m.Request) -> bool
     return all(name.startswith(prefix) for name in entry_names)
 
 
-def _permission_denied(principal: Principal, rule: AccessRule, required: Permission) -> PermissionDenied:
+def permission_denied(principal: Principal, action: str, required: Permission) -> PermissionDenied:
+    """Build the error for a key that has none of the ``required`` permissions."""
     required_names = " or ".join(names_of(required))
     granted_names = ", ".join(names_of(principal.permissions))
     return PermissionDenied(
-        f"{rule.action} requires the {required_names} permission, but API key {principal.key} ({principal.name}) has only: "
-        f"{granted_names}. Use a key with that permission",
+        f"{action} requires the {required_names} permission, but API key {principal.key} ({principal.name}) has only: "
+        f"{granted_names}. Use a key that was created with `--role {suggest_role(principal.permissions, required)}`",
         detail={"needed": names_of(required)},
     )
 

@@ -6,6 +6,7 @@ Each request becomes one command, and gets its response when the command is appl
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -14,6 +15,7 @@ from tq import limits
 from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
 from tq.broker.authz.auditing import Auditor
+from tq.broker.authz.child_retries import check_child_retry
 from tq.broker.core.deferred_replies import make_responder
 from tq.broker.core.handler_table import handles
 from tq.broker.core.histogram import Histogram
@@ -270,6 +272,8 @@ class WriteHandlers:
 
         Tasks that were skipped because one of these tasks failed are retried too, unless ``message.alone`` is set.
         """
+        if Permission.OPERATE not in requester.principal.permissions:
+            check_child_retry(self._replica.txn, self._leadership.leases, requester, message)
         delay_ms = message.delay_ms
         if message.alone and message.ids is None:
             raise InvalidRequest.of("alone", True, "can be used only with task IDs, not with a filter")
@@ -363,9 +367,12 @@ class WriteHandlers:
             check_range("ids", len(ids), 1, limits.BATCH_TASKS_MAX)
             # ``hidden`` has a "not found" result for each task that the caller's API key may not see.
             ids, hidden = self._split_hidden(requester, ids)
+            # Workers retry children routinely, which would push all other changes out of the audit log.
+            is_audited = Permission.OPERATE in requester.principal.permissions
+            propose = partial(self._auditor.propose, requester) if is_audited else self._leadership.propose
             propose_in_slices(
-                lambda operation_id, ids, done: self._auditor.propose(
-                    requester, by_ids(operation_id, ids), len(ids), len(ids) * limits.ID_BYTES, done
+                lambda operation_id, ids, done: propose(
+                    by_ids(operation_id, ids), len(ids), len(ids) * limits.ID_BYTES, done
                 ),
                 # This ID identifies a resent request. Each queue-restricted API key has its own IDs.
                 queue_filter.scope_operation_id(requester, message.operation),
