@@ -361,7 +361,8 @@ def sync(
 ) -> None:
     """Register an app's schedules without starting a worker.
 
-    With --prune, the command also removes schedules that are no longer defined in code.
+    With --prune, the command also removes schedules that are no longer defined in code. The API key needs the worker
+    role, or worker,operator with --prune.
 
     Example: tq cron sync mail:app --prune
     """
