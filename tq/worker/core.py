@@ -57,7 +57,12 @@ from tq.worker.session.backlog import BacklogProbe
 from tq.worker.session.claims import Claimer
 from tq.worker.session.declarations import BATCHES_FEATURE, Declarations
 from tq.worker.session.feature_check import FeatureCheck
-from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
+from tq.worker.session.queue_warnings import (
+    UNKNOWN_QUEUE_EVENT,
+    UNPUBLISHED_QUEUE_EVENT,
+    PublishedQueueChecker,
+    QueueNameChecker,
+)
 from tq.worker.session.reports import REPORT_LINGER_MS, OutcomeReporter
 from tq.worker.session.retransmit import RetransmitQueue
 from tq.worker.session.schedules import ScheduleDeclarer
@@ -135,6 +140,7 @@ class WorkerCore:
         self._register_rid: int | None = None
         self._optional_queues = settings.optional_queues
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
+        self._published_checker = PublishedQueueChecker(settings.manifest)
         self._schedule_declarer = ScheduleDeclarer(settings.manifest.schedules, self._log_event)
         self._declarations = Declarations(settings, handlers, self._log_event)
         self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
@@ -271,6 +277,9 @@ class WorkerCore:
             self._backlog.on_reply(message)
             for fields in self._queue_checker.on_reply(message):
                 self._log_event(UNKNOWN_QUEUE_EVENT, fields)
+        elif isinstance(message, m.WhoAmIReply):
+            if warning := self._published_checker.on_reply(message):
+                self._log_event(UNPUBLISHED_QUEUE_EVENT, warning)
         elif isinstance(message, m.DeclareCronsReply):
             self._schedule_declarer.on_reply(message)
         elif isinstance(message, m.GoAway):
@@ -417,6 +426,8 @@ class WorkerCore:
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
+        if self._published_checker:
+            messages.append(m.WhoAmI(self._next_rid()))
 
     def _build_registration(self) -> m.RegisterWorker:
         self._register_rid = self._next_rid()

@@ -41,7 +41,7 @@ from tq.worker.core import (
 from tq.worker.logger import get_log
 from tq.worker.session.connection import Connection, connect
 from tq.worker.session.declarations import LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT
-from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
+from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, UNPUBLISHED_QUEUE_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
@@ -54,6 +54,7 @@ WARNING_EVENTS: Final = frozenset({
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
+    UNPUBLISHED_QUEUE_EVENT,
     OPTIONAL_QUEUES_EVENT, *CLEANUP_HINTS,
     MISSING_OPTIONS_EVENT, LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT,
     STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,

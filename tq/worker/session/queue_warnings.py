@@ -1,4 +1,6 @@
-"""Warns about a name in ``--queues`` that neither the app nor the cluster uses, which is usually a typo.
+"""Warns about queues that will not work as the worker's options or its app suggest.
+
+A name in ``--queues`` that neither the app nor the cluster uses is usually a typo.
 
 Queues need not be created, and a worker may serve one before its first task, so the name is not rejected. The warning
 is logged once, and only if the cluster has other queues or the app has a similar name.
@@ -9,11 +11,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from tq.auth.permissions import QueueScope
+from tq.model.manifest import Manifest
 from tq.protocol import messages as m
 from tq.util.suggest import find_closest
 
 DEFAULT_QUEUE: Final = "default"
 UNKNOWN_QUEUE_EVENT: Final = "queue name may be misspelled"
+UNPUBLISHED_QUEUE_EVENT: Final = "API key does not allow publishing the declared queues"
 
 
 class QueueNameChecker:
@@ -54,3 +59,27 @@ class QueueNameChecker:
             hint = f"the queue has no tasks or settings, and the app does not use it. Serving it anyway.{suggestion}"
             warnings.append({"queue": name, "hint": hint})
         return warnings
+
+
+class PublishedQueueChecker:
+    """Finds the declared queues that the broker does not publish, because the worker's API key hides ``default``.
+
+    The core sends WHO_AM_I with each registration until one is answered.
+    """
+
+    def __init__(self, manifest: Manifest) -> None:
+        published = manifest.tasks if manifest.publishes_options else ()
+        self._unchecked = sorted({task.queue for task in published} - {DEFAULT_QUEUE})
+
+    def __bool__(self) -> bool:
+        return bool(self._unchecked)
+
+    def on_reply(self, reply: m.WhoAmIReply) -> dict[str, Any] | None:
+        """Return the log fields of a warning, or None if the key allows publishing."""
+        queues, self._unchecked = self._unchecked, []
+        if not queues or DEFAULT_QUEUE in QueueScope(tuple(reply.queues)):
+            return None
+        hint = (
+            "submitters without the app's code must name the queue, unless the worker's key has `--queue default` too"
+        )
+        return {"queues": queues, "hint": hint}
