@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from tq.auth.permissions import QueueScope
 from tq.model.manifest import Manifest
 from tq.protocol import messages as m
+from tq.protocol.access import allows_queue
 from tq.util.suggest import find_closest
 
 DEFAULT_QUEUE: Final = "default"
@@ -77,7 +77,7 @@ class PublishedQueueChecker:
     def on_reply(self, reply: m.WhoAmIReply) -> dict[str, Any] | None:
         """Return the log fields of a warning, or None if the key allows publishing."""
         queues, self._unchecked = self._unchecked, []
-        if not queues or DEFAULT_QUEUE in QueueScope(tuple(reply.queues)):
+        if not queues or allows_queue(reply.queues, DEFAULT_QUEUE):
             return None
         hint = (
             "submitters without the app's code must name the queue, unless the worker's key has `--queue default` too"
