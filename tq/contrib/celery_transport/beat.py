@@ -15,25 +15,32 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import attrs
 from celery import beat, schedules, signals
 
-from tq.client.operations.schedules import CronSpec
+from tq.client.clock import SteadyClock
+from tq.client.operations.schedules import CronInfo, CronSpec
 from tq.client.specs import TaskSpec
+from tq.client.sync_client import Client
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.batch import Batch
+from tq.contrib.celery_transport.beat_ownership import find_owner, is_ownerless_entry, name_owner, with_owner
 from tq.contrib.celery_transport.messages import NO_TAG, build_task_spec
+from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.contrib.celery_transport.transport import Channel, Transport
-from tq.errors import InvalidRequest, TqError
+from tq.errors import InvalidRequest, NotFound, TqError
 from tq.model.cron import get_timetable
 
 PER_RUN_OPTIONS: Final = {"eta", "countdown"}
 """Options that are relative to the time of sending, which tq cannot compute for each run."""
 ORIGIN: Final = "beat@tq"
 """The ``origin`` header of all runs. The cluster sends them, whichever beat process registered the entry."""
+CLUSTER_CHECK_S: Final = 5.0
+"""How often beat checks whether the cluster was restored from a backup, which may lack its entries."""
 STATIC_SCHEDULERS: Final = frozenset({"tq", "celery.beat:PersistentScheduler"})
 """The schedulers that read only the entries in the settings."""
 EXTERNAL_SCHEDULERS: Final = {
@@ -70,6 +77,14 @@ class CapturingChannel(Channel):
 
 
 class Scheduler(beat.Scheduler):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._registered: dict[str, CronSpec] = {}
+        self._cluster_id: str | None = None  # The cluster that has the registered entries.
+        self._clock = SteadyClock()
+        self._next_check_s = 0.0
+        self._check_log = RetryLog(log, "checking that the cluster has beat's entries")
+        super().__init__(*args, **kwargs)  # This calls `setup_schedule`.
+
     def setup_schedule(self) -> None:
         """Register the entries with the cluster, and remove this app's schedules that are no longer configured."""
         super().setup_schedule()
@@ -77,22 +92,14 @@ class Scheduler(beat.Scheduler):
         if not isinstance(transport, Transport):
             raise InvalidRequest('beat_scheduler = "tq" requires tq as the broker. Set broker_url to tq://host:7379')
         self._ensure_connected()
-        # The cluster stores who registered each schedule (``by``). This text identifies the schedules of this app.
-        owner = f"celery beat of {self.app.main}, queue {self.app.conf.task_default_queue}"
         existing = {cron.name: cron for cron in self._call_with_retry(transport.tq.crons)}
-        registered = set()
+        self._registered, self._cluster_id = {}, transport.tq.cluster_id
         for name, entry in list(self.schedule.items()):
             try:
                 # The spec is None if tq cannot express the entry. This beat process then keeps running it.
                 spec = self._build_cron_spec(entry, transport)
                 if spec is not None:
-                    previous = existing.get(name)
-                    # Do not overwrite someone else's schedule for a different task.
-                    if previous is not None and previous.by != owner and previous.type != spec.task.type:
-                        raise InvalidRequest(
-                            f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
-                        )
-                    self._call_with_retry(partial(transport.tq.set_cron_spec, spec, by=owner))
+                    self._call_with_retry(partial(self._register, transport.tq, spec, existing.get(name)))
             # One invalid entry must not stop the others.
             except (TqError, beat.SchedulingError, *INVALID_ENTRY_ERRORS) as error:
                 log.warning(
@@ -100,18 +107,70 @@ class Scheduler(beat.Scheduler):
                 )
                 continue
             if spec is not None:
-                registered.add(name)
+                self._registered[name] = spec
                 # The cluster runs the entry now, so this process must not run it too.
                 del self.schedule[name]
-        for cron in existing.values():
-            if cron.by == owner and cron.name not in registered:
-                self._call_with_retry(partial(transport.tq.remove_cron, cron.name, by=owner))
+        self._call_with_retry(partial(self._remove_obsolete, transport.tq, existing))
         self._warn_about_unsupported()
         log.info(
             "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
-            len(registered),
+            len(self._registered),
             len(self.schedule),
         )
+
+    def tick(self, *args: Any, **kwargs: Any) -> float:
+        """Send a due entry as Celery does, and return the seconds until the next call."""
+        if self._cluster_id is not None and self._clock.monotonic_s() >= self._next_check_s:
+            try:
+                self._follow_restore(self.connection.transport.tq)
+            except TqError as error:
+                self._check_log.record_failure(error)
+            else:
+                self._check_log.record_success()
+            self._next_check_s = self._clock.monotonic_s() + CLUSTER_CHECK_S
+        return min(float(super().tick(*args, **kwargs) or 0), CLUSTER_CHECK_S)
+
+    def _follow_restore(self, client: Client) -> None:
+        """Register the entries again if the client has switched to another cluster, as it does after a restore."""
+        client.who_am_i(timeout=CLUSTER_CHECK_S)  # An idle client would not reconnect.
+        if (cluster_id := client.cluster_id) == self._cluster_id:
+            return
+        existing = {cron.name: cron for cron in client.crons()}
+        for name, spec in self._registered.items():
+            try:
+                self._register(client, spec, existing.get(name))
+            except TqError as error:
+                if error.retryable:
+                    raise
+                log.error("beat: entry %s will not run until beat restarts, because it was rejected: %s", name, error)
+        self._remove_obsolete(client, existing)
+        self._cluster_id = cluster_id
+        log.warning("beat: the tq cluster was restored or replaced, so beat has registered its entries again")
+
+    def _register(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
+        owner = name_owner(self.app)
+        # Do not overwrite someone else's schedule for a different task.
+        if previous is not None and find_owner(previous) != owner and previous.type != spec.task.type:
+            raise InvalidRequest(
+                f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
+            )
+        client.set_cron_spec(attrs.evolve(spec, task=with_owner(spec.task, owner)), by=owner)
+
+    def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:
+        """Remove this app's schedules that are no longer configured, and report those whose app is unknown."""
+        owner = name_owner(self.app)
+        others = [cron for name, cron in existing.items() if name not in self._registered]
+        for cron in others:
+            if find_owner(cron) == owner:
+                with suppress(NotFound):  # Another beat process has just removed it.
+                    client.remove_cron(cron.name, by=owner)
+        if leftovers := [f"{cron.name} ({cron.type})" for cron in others if is_ownerless_entry(cron)]:
+            log.warning(
+                "beat: these schedules keep running, although they are not this app's current entries: %s. An earlier "
+                "release of tq registered them without recording their app. Unless another app uses them, remove each "
+                "with `tq cron remove NAME`",
+                ", ".join(leftovers),
+            )
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
         """Merge the configured schedule entries as Celery does, but log and skip invalid ones."""

@@ -1,0 +1,80 @@
+"""Beat keeps the cluster's schedules equal to its entries, whichever API key it has."""
+
+import pytest
+from celery import Celery
+
+from tests.integration.cluster.processes import TQ_COMMAND, eventually
+from tq import Client
+from tq.contrib.celery_transport import beat
+
+
+@pytest.fixture
+def node(sandbox):
+    node = sandbox.broker()
+    node.start_ready()
+    return node
+
+
+@pytest.fixture
+def admin(node):
+    with Client(node.address) as client:
+        yield client
+
+
+def start_beat(node, key, entries, name="shop"):
+    app = Celery(name, broker=f"tq://:{key}@{node.address}" if key else f"tq://{node.address}", set_as_current=False)
+    app.conf.result_expires = None  # Celery would add an entry that deletes expired results.
+    app.conf.beat_schedule = {entry: {"task": task, "schedule": 3600} for entry, task in entries.items()}
+    return beat.Scheduler(app)
+
+
+def list_schedules(client):
+    return {cron.name: cron.type for cron in client.crons()}
+
+
+def test_deploy_replaces_only_the_apps_own_entries(node, admin, monkeypatch, caplog):
+    first, second = (admin.create_key(name, "operator").key for name in ("first", "second"))
+    start_beat(node, first, {"deleted": "a", "renamed": "b", "changed": "c"})
+    start_beat(node, first, {"other-app": "d"}, name="blog")
+    admin.set_cron("manual", "@daily", "e")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(beat, "with_owner", lambda task, _owner: task)
+        earlier_release.setattr(beat.Scheduler, "_remove_obsolete", lambda *_arguments: None)
+        start_beat(node, first, {"leftover": "f", "adopted": "g"})
+        start_beat(node, None, {"keyless": "h"})
+    entries = {"new-name": "b", "changed": "x", "adopted": "g"}
+    kept = {"other-app": "d", "manual": "e", "leftover": "f"}
+
+    assert start_beat(node, second, entries).schedule == {}
+
+    assert list_schedules(admin) == entries | kept
+    (warning,) = [message for message in caplog.messages if "tq cron remove" in message]
+    assert [name for name in entries | kept if name in warning] == ["leftover"]
+    start_beat(node, None, {})
+    assert list_schedules(admin) == kept
+
+
+def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
+    def run(*arguments):
+        process = sandbox.process(arguments[0], [*TQ_COMMAND, *arguments])
+        process.start()
+        assert process.wait(120) == 0, process.tail()
+
+    def has_registered():
+        scheduler._next_check_s = 0
+        scheduler.tick()
+        return list_schedules(admin) == {"new": "b"}
+
+    key = admin.create_key("beat", "operator").key
+    start_beat(node, key, {"old": "a"})
+    run("backup", "tq.backup", "--brokers", node.address)
+    scheduler = start_beat(node, key, {"new": "b"})
+    admin.remove_cron("new")
+    assert not has_registered(), "an operator's removal lasts while the cluster stays the same"
+    node.stop()
+    scheduler._next_check_s = 0
+    assert scheduler.tick() <= beat.CLUSTER_CHECK_S
+    node.data.rename(sandbox.folder / "lost")
+    run("restore", "tq.backup", "--config", "broker.toml")
+    node.start_ready()
+    eventually("beat has registered its entries", has_registered, node)
