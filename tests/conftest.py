@@ -45,6 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
     os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
     config.addinivalue_line("markers", "release: runs in `make test-release` instead of CI")
+    config.addinivalue_line("markers", "roles(app, worker, reason): see tests/support/restricted_keys.py")
+    config.addinivalue_line("markers", "no_keys(reason): see tests/support/restricted_keys.py")
     processes.spawn = fork_server.spawn
     if hasattr(config, "workerinput"):
         # A port that is free now may be meant for a broker that another worker is about to start.

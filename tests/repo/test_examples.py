@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import importlib.metadata
+import os
 import re
 import subprocess
 import sys
 import textwrap
 from pathlib import Path
+
+import pytest
 
 from tests.support.programs import require_sdks
 
@@ -27,8 +30,10 @@ def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=240, check=False)
 
 
-def test_shop_example_passes() -> None:
-    done = run_pytest(SHOP)
+@pytest.mark.parametrize("has_keys", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_shop_example_passes(has_keys: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support"), prepend=os.pathsep)
+    done = run_pytest(SHOP, *(["-p", "restricted_keys"] if has_keys else []))
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^14 passed", done.stdout, re.MULTILINE), done.stdout
 

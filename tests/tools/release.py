@@ -133,7 +133,9 @@ def main() -> None:
         run_worker_tests(python)
     # With CI set, a test that lacks a program fails instead of being skipped.
     subprocess.run(
-        ["make", "test-bounds", "test-release", "test-compat", "RETRY=1", "QUICK=", "CI=true"], cwd=ROOT, check=True
+        ["make", "test-bounds", "test-release", "test-compat", "celery-guide", "RETRY=1", "QUICK=", "CI=true"],
+        cwd=ROOT,
+        check=True,
     )
     sums = [f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n" for archive in [*archives, client]]
     (DIST / "SHA256SUMS").write_text("".join(sums))

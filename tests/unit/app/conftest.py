@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.restricted_keys import restricted_keys  # noqa: F401  # Every test here uses this fixture.
 from tests.unit.app.rig import Worker, broker
 from tq import App
 

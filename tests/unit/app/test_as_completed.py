@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -124,7 +125,7 @@ def test_iteration_in_a_handler(broker: MemoryBroker) -> None:
 
 
 def test_blocking_iteration_on_an_event_loop_warns(broker: MemoryBroker) -> None:
-    broker.client._operations.would_block_loop = lambda: True
+    app.client._operations.would_block_loop = lambda: True
     handle = nap.submit(1)
     with pytest.warns(RuntimeWarning, match=r"`async for` with `as_completed\(handles\)`") as warned:
         assert list(as_completed([handle])) == [handle]
@@ -181,3 +182,37 @@ def test_durable_task_frees_its_slot_and_replays_the_order(
     late = task.submit(timeout)
     with pytest.raises(TaskFailed, match=f"{timeout} s: {left} tasks"):
         late.result(timeout=20_000)
+
+
+@app.task
+async def orders_by_end(timeout: float | None) -> list[float]:
+    handles = [await ages.asubmit(seconds) for seconds in (30, 10.2, 10.1)]
+    finished = []
+    with suppress(WaitTimeout):
+        async for handle in as_completed(handles, timeout=timeout):
+            finished.append(await handle.aresult())
+    return finished
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(None, [10.1, 10.2, 30]), (20, [10.1, 10.2])])
+def test_task_without_access_to_events_gets_the_order_of_finishing(
+    broker: MemoryBroker, timeout: float | None, expected: list[float]
+) -> None:
+    assert orders_by_end.submit(timeout).result() == expected
+
+
+def test_key_without_access_to_events_works_outside_a_task(broker: MemoryBroker) -> None:
+    with app.use(broker.new_client(api_key=broker.client.create_key("submitter", ["submit"]).key)):
+        assert [handle.result() for handle in as_completed([ages.submit(9), ages.submit(1)])] == [1, 9]
+
+
+def test_restricted_key_receives_only_the_events_of_its_own_groups(broker: MemoryBroker) -> None:
+    client = broker.new_client(api_key=broker.client.create_key("shop", queues=["shop"]).key)
+    own, *others = [
+        group([nap.options(queue=queue).task(1) for queue in queues]).submit()
+        for queues in (["shop"], ["shop", "bank"], ["bank"])
+    ]
+    streams = [client.events(id, kind=["group_ended"], timeout=1) for id in (None, own.id, others[0].id)]
+    for handle in (own, *others):
+        handle.cancel()
+    assert [[event.id for event in events] for events in streams] == [[own.id], [own.id], []]

@@ -219,6 +219,7 @@ def test_blocking_wait_on_an_event_loop_warns(app: App, worker: Worker, backend:
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+@pytest.mark.roles(worker="worker,viewer", reason="a task subscribes to events")
 def test_blocking_wait_in_an_async_handler_is_rejected(runtime: Any) -> None:
     """This applies even to short waits, and in tests as in production."""
     app = App()

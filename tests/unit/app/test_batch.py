@@ -398,6 +398,7 @@ def test_a_waiting_batch_survives_the_death_of_the_leader(app, calls):
     assert calls == [[1, 2]]
 
 
+@pytest.mark.roles(app="operator", reason="changes a queue")
 def test_a_paused_queue_holds_a_ready_batch_until_it_resumes(app, broker, calls):
     double = declare_double(app, calls)
     broker.run(app)
@@ -503,6 +504,7 @@ def test_a_batch_holds_one_slot(app, broker, calls):
 
 
 @pytest.mark.parametrize("end", ["cancel", "deadline", "timeout"])
+@pytest.mark.roles(app="operator", reason="changes a limit")
 def test_a_batch_keeps_its_slot_and_can_settle_after_its_first_items_have_ended(app, broker, calls, end):
     slot, tokens = app.limit("slot", concurrency=1), app.limit("tokens", quota="1000/d")
 

@@ -40,6 +40,7 @@ def test_wait_is_followed_through_children_and_groups():
     assert (root_cause["queue"], root_cause["has_worker"]) == ("gpu", False)
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_completed_task_leads_to_its_failed_hook_until_that_completes():
     app, errors = App(), [Fatal("HTTP 500")]
 
@@ -142,6 +143,7 @@ def test_custom_codec_withholds_the_message_behind_a_snooze(caller):
 
 
 @pytest.mark.parametrize("caller", ["task", "step"])
+@pytest.mark.no_keys(reason="a restricted key does not see the error that paused a limit")
 def test_limit_is_urgent_while_it_keeps_pausing(caller):
     app, has_credit = App(), False
     requests = app.limit("requests", rate="100/s")

@@ -71,6 +71,7 @@ def test_tasks_that_never_ran_get_their_hooks_while_no_worker_is_running():
 @pytest.mark.parametrize(
     ("states", "expected"), [(None, [("bad", "completed")] * 2), (["dead"], [])], ids=["all", "dead"]
 )
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_late_hook_sees_the_state_after_a_manual_retry(states, expected):
     shop = Shop(states=states)
     with memory_broker() as broker:
@@ -200,6 +201,7 @@ def test_rerun_of_a_hook_is_dead_if_its_task_is_no_longer_retained(is_purged):
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+@pytest.mark.roles(worker="worker,viewer", reason="the hook lists limits")
 def test_async_hook_with_a_resource_and_a_limit_runs_after_the_last_run_of_a_durable_task(runtime):
     app, calls = App(resources={"log": lambda: calls}), []
     callbacks = app.limit("callbacks", concurrency=1)

@@ -147,6 +147,7 @@ def test_replay_repeats_nothing_after_encryption_is_turned_on():
     assert sorted(effects) == EFFECTS
 
 
+@pytest.mark.roles(worker="worker,viewer", reason="the task lists its children")
 def test_crash_repeats_no_child_or_signal_with_a_randomized_codec():
     app = App(codec=Randomized())
     note = app.signal("note", int)
@@ -312,6 +313,7 @@ def test_idempotency_key_compares_values(broker, codec_class, submit):
             submit(new.ship.options(idempotency_key="k", **options), order)
 
 
+@pytest.mark.roles(app="operator", reason="purges a task")
 def test_repeat_of_a_purged_task_is_a_duplicate_with_a_randomized_codec(broker):
     version = shop(Randomized())
     broker.use(version.app)

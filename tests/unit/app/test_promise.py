@@ -82,6 +82,7 @@ def waits_for_the_carrier(order: str) -> str:
     return delivered.task(key=order).result().signature
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_early_value_of_the_wrong_type_can_be_replaced(broker: MemoryBroker) -> None:
     broker.client.complete(delivered.question("order-4").spec(), b'{"sig": 1}', content_type="application/json")
     broker.worker(app)
@@ -145,6 +146,7 @@ def test_promise_expires(broker: MemoryBroker) -> None:
         promise_handle.result()
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_retry_reopens_the_promise(broker: MemoryBroker) -> None:
     broker.worker(app)
     handle = waits_for_a_person.submit()

@@ -298,6 +298,7 @@ async def needs_flaky() -> str:
     return f"{await add.task(1, 2)} {await flaky.task()}"
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_awaited_failure_fails_the_parent_and_retry_restarts_the_child(broker: MemoryBroker) -> None:
     handle = needs_flaky.submit()
     with pytest.raises(TaskFailed, match="not yet"):
@@ -333,6 +334,7 @@ async def fails_by_two() -> str:
 
 
 @pytest.mark.parametrize("task", [fails_by_its_own_error, fails_by_two])
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_retry_restarts_all_children_that_failed_the_parent(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     with pytest.raises(TaskFailed, match="not yet"):
@@ -358,6 +360,7 @@ def needs_flaky_sync() -> str:
 
 
 @pytest.mark.parametrize("task", [needs_flaky, needs_flaky_sync])
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_worker_crash_does_not_retry_the_failed_child(task: Any) -> None:
     """Retrying it would discard a promise's outcome."""
     done.clear()
@@ -416,6 +419,7 @@ async def gives_up_the_second_time() -> str:
     return "in time"
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_wait_timeout_restarts_when_the_child_is_retried(broker: MemoryBroker) -> None:
     handle = gives_up_the_second_time.submit()
     broker.advance(200)

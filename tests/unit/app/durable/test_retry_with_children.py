@@ -59,6 +59,7 @@ async def parent(wait: str) -> int:
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize(("running_s", "cancelled_s"), [(20, 0), (2, 60)])
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_one_retry_resumes_the_parent_and_its_children(wait, running_s, cancelled_s):
     with memory_broker() as broker:
         broker.run(app)
@@ -70,6 +71,7 @@ def test_one_retry_resumes_the_parent_and_its_children(wait, running_s, cancelle
         assert handle.result(timeout=1000) == 5
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_retry_after_the_deadline_restarts_the_child():
     with memory_broker() as broker:
         broker.run(app)
@@ -80,6 +82,7 @@ def test_retry_after_the_deadline_restarts_the_child():
         assert handle.result(timeout=1000) == 5
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_child_that_an_operator_cancels_after_the_retry_stays_cancelled():
     with memory_broker() as broker:
         broker.run(app)

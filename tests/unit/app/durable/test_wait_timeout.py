@@ -44,6 +44,7 @@ def test_automatic_retry_takes_a_late_value(task: Any, kind: str) -> None:
         assert handle.result(timeout=100) == 5
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_only_a_manual_retry_waits_again(task: Any, kind: str) -> None:
     with memory_broker() as broker:
         broker.run(app)

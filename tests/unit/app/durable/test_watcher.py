@@ -134,6 +134,7 @@ def test_answer_after_the_timeout_loses(
     assert handle.result(timeout=10) is expected
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_retry_after_an_unhandled_timeout_uses_the_late_answer(app: App, declare: Any, broker: MemoryBroker) -> None:
     approval = app.promise("approval", bool)
 

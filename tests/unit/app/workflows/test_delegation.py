@@ -97,6 +97,7 @@ def test_task_and_its_dependents_wait_for_the_workflow(broker: MemoryBroker) -> 
     assert handle.result(timeout=100) == 8
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_workflow_failure_fails_the_task_and_retry_resumes_it(broker: MemoryBroker) -> None:
     handle = split.submit("a  b")
     with pytest.raises(TaskFailed, match="empty"):

@@ -189,6 +189,7 @@ def test_failed_member_follows_the_failure_policy(broker: MemoryBroker) -> None:
     assert isinstance(keeping.results()[1], RemoteError)
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_failed_members_can_be_retried(broker: MemoryBroker) -> None:
     handle = group(half.task(n) for n in (8, 3)).submit()
     with pytest.raises(TaskFailed):

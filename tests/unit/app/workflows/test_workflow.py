@@ -185,6 +185,7 @@ def test_cancel_cancels_all_unfinished_tasks(broker: MemoryBroker) -> None:
         handle.result()
 
 
+@pytest.mark.roles(app="operator", reason="retries a task")
 def test_retry_resumes_at_the_failed_or_cancelled_task(broker: MemoryBroker) -> None:
     flow = add.task(1, 1).then(once, "visa").then(add, 5)
     CARDS.clear()

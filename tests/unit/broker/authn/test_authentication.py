@@ -279,3 +279,14 @@ def test_new_cluster_audits_changes_before_it_has_keys() -> None:
     peer = rig.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
     assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set"]
+
+
+def test_scrape_counts_as_a_use_of_its_key() -> None:
+    rig = Guarded()
+    key = make_key(rig.connect_with_key(ADMIN), "prometheus", "read")
+    authenticator = rig.broker.authenticator
+    authenticator.authenticate_http(api_keys.new(SeededRandom(7), key.id).text)
+    authenticator.authenticate_http(ADMIN.text)
+    assert authenticator.last_used() == {}
+    authenticator.authenticate_http(key.text)
+    assert list(authenticator.last_used()) == [key.id]

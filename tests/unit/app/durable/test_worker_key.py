@@ -1,0 +1,234 @@
+"""A worker's API key can retry the children of its own tasks, and gains nothing else."""
+
+import uuid
+
+import pytest
+
+from tq import App, PermissionDenied, Retry, TaskFailed, group
+from tq.app.durable.step_call import id_with_same_time
+from tq.app.durable.step_keys import digest
+from tq.broker.authz import child_retries
+from tq.errors import Unsupported
+from tq.model.child_ids import derive_child_id
+from tq.model.enums import FOLLOW
+from tq.protocol import messages as m
+from tq.testing import memory_broker
+from tq.worker.session.queue_warnings import UNPUBLISHED_QUEUE_EVENT
+
+app = App()
+approval = app.promise("approval", int, expires_in=10)
+ONCE = Retry(max_attempts=1)
+SHARED = "5f0e2c34-8a0e-4e6e-9f7b-2f5f2f1e6a10"
+outages: set[str] = set()
+
+
+@app.task(retry=ONCE)
+def charge(amount: int) -> int:
+    if outages:
+        raise ConnectionError("the bank is down")
+    return amount
+
+
+@app.task
+def total(amounts: list[int]) -> int:
+    return sum(amounts)
+
+
+@app.task(retry=ONCE)
+def delegating(amount: int):
+    return charge.task(amount).then(charge)
+
+
+OWN = {
+    "task": lambda: charge.task(5).result(),
+    "handle": lambda: charge.submit(5).result(),
+    "batch": lambda: sum(handle.result() for handle in charge.submit_many([(5,)])),
+    "chain": lambda: charge.task(5).then(charge).result(),
+    "chain after a shared task": lambda: total.options(id=SHARED).task([5]).then(charge).result(),
+    "group": lambda: group([charge.task(2), charge.task(3)]).then(total).result(),
+    "delegate": lambda: delegating.task(5).result(),
+    "grandchild": lambda: async_parent.task().result(),
+}
+OTHER = {
+    "shared": lambda: charge.options(id=SHARED).task(5).result(),
+    "shared in a chain": lambda: charge.options(id=SHARED).task(5).then(charge).result(),
+}
+
+
+@app.durable_task(retry=ONCE)
+def parent(wait: str) -> int:
+    return (OWN | OTHER)[wait]()
+
+
+@app.durable_task(retry=ONCE)
+async def async_parent() -> int:
+    return await charge.task(5)
+
+
+@app.durable_task(retry=ONCE)
+def review() -> int:
+    return approval.task("Approve?").result()
+
+
+@pytest.fixture
+def broker():
+    outages.add("bank")
+    with memory_broker() as broker:
+        broker.run(app)
+        yield broker
+
+
+def fail_and_retry(broker, handle):
+    assert broker.client.wait(handle.id).state == "dead"
+    outages.clear()
+    broker.client.retry(handle.id)
+    return handle
+
+
+@pytest.mark.parametrize("wait", OWN)
+def test_retry_of_a_parent_retries_its_child(broker, wait):
+    assert fail_and_retry(broker, parent.submit(wait)).result() == 5
+    assert broker.client.audit(by="test-worker") == []
+
+
+def test_retry_requests_an_expired_promise_again(broker):
+    handle = fail_and_retry(broker, review.submit())
+    broker.advance(1)
+    (promise,) = broker.client.list_all(type="approval", state="waiting")
+    app.handle(promise.id).complete(5)
+    assert handle.result() == 5
+
+
+def assert_needs_an_operator(broker, wait, find_child):
+    handle = fail_and_retry(broker, parent.submit(wait))
+    child = find_child(next(iter(broker.client.list_all(type=charge.name, state="dead"))))
+    with pytest.raises(TaskFailed, match=f"(?s)the bank is down.*`tq retry {child}`"):
+        handle.result()
+    broker.client.retry(child)
+    broker.client.retry(handle.id)
+    assert handle.result() == 5
+
+
+@pytest.mark.parametrize("wait", OTHER)
+def test_other_awaited_task_is_named(broker, wait):
+    assert_needs_an_operator(broker, wait, lambda _dead: SHARED)
+
+
+def test_group_that_is_too_large_to_check_is_named(broker, monkeypatch):
+    monkeypatch.setattr(child_retries, "CHECKED_MAX", 1)
+    assert_needs_an_operator(broker, "group", lambda dead: dead.group)
+
+
+def test_child_is_named_if_the_broker_is_old(broker, monkeypatch):
+    def reject(*_arguments):
+        raise Unsupported("the request has an unknown field")
+
+    monkeypatch.setattr("tq.broker.handlers.writes.check_child_retry", reject)
+    assert_needs_an_operator(broker, "task", lambda dead: dead.id)
+
+
+def test_refusal_names_a_role(broker):
+    with pytest.raises(PermissionDenied, match="`--role operator`"):
+        charge.submit(5).retry()
+
+
+@pytest.mark.parametrize(("queues", "warnings"), [(["shop"], 1), (["shop", "default"], 0), ([], 0)])
+def test_worker_warns_if_its_key_cannot_publish_a_queue(broker, queues, warnings):
+    shop = App(publish_options=True)
+    shop.task(name="ship", queue="shop")(total.function)
+    worker = broker.run(shop, api_key=broker.client.create_key("shop", "worker", queues=queues).key)
+    broker.advance(1)
+    assert [event for event, _fields in worker.log_events].count(UNPUBLISHED_QUEUE_EVENT) == warnings
+
+
+def test_child_ids_are_those_of_stored_histories():
+    id, seed = uuid.UUID(SHARED).bytes, b"2" + bytes(range(16))
+    assert derive_child_id(id, seed, 3) == id_with_same_time(id, digest(digest(id, seed), (3).to_bytes(4)))
+
+
+class LeaseHolder:
+    """A client with a worker's key for the queue ``shop``, which holds the lease of one task."""
+
+    def __init__(self, broker):
+        self.broker = broker
+        self.older = self.submit_cancelled()
+        broker.advance(1)
+        self.client = self.connect("holder", "worker")
+        self.session = self.client.register_worker(["job"], ["shop"])
+        self.grant = self.submit_claimed()
+        self.origin = [self.grant.raw_id, self.grant.fence, b"seed", 0]
+        self.child = derive_child_id(self.grant.raw_id, b"seed", 0)
+
+    def connect(self, name, role):
+        return self.broker.new_client(api_key=self.broker.client.create_key(name, role, queues=["shop"]).key)
+
+    def submit_claimed(self, id=None):
+        self.client.submit("job", queue="shop", id=id)
+        (grant,) = self.session.claim(1)
+        return grant
+
+    def submit_cancelled(self, queue="shop", **options):
+        id = self.broker.client.submit("job", queue=queue, **options).raw_id
+        self.broker.client.cancel(id)
+        return id
+
+    def retry(self, ids, **fields):
+        def make(rid):
+            return m.RetryTasks(rid, uuid.uuid4().bytes, ids, **{"parent": self.origin, **fields})
+
+        return self.client._run(self.client._operations.request(make, m.RetryReply, None))
+
+
+@pytest.fixture
+def holder():
+    with memory_broker() as broker:
+        yield LeaseHolder(broker)
+
+
+def test_lease_holder_may_retry_only_the_child(holder):
+    child = holder.submit_cancelled(id=holder.child)
+    lookalike = holder.submit_cancelled(id=child[:6] + bytes(10))
+    id, fence, seed, index = holder.origin
+    for ids, fields in [
+        ([lookalike], {}),
+        ([child, lookalike], {}),
+        (None, {"filter": {"queue": "shop"}}),
+        ([child], {"parent": None}),
+        ([child], {"parent": [id, fence + 1, seed, index]}),
+        ([child], {"parent": [bytes(16), fence, seed, index]}),
+    ]:
+        with pytest.raises(PermissionDenied):
+            holder.retry(ids, **fields)
+    holder.retry([child])
+    assert holder.client.states([child, lookalike]) == ["pending", "cancelled"]
+
+
+@pytest.mark.parametrize("role", ["worker", "app"])
+def test_another_key_may_not_retry_the_child(holder, role):
+    holder.client = holder.connect("other", role)
+    with pytest.raises(PermissionDenied):
+        holder.retry([holder.submit_cancelled(id=holder.child)])
+
+
+def test_permission_ends_with_the_lease(holder):
+    holder.session.close()
+    with pytest.raises(PermissionDenied):
+        holder.retry([holder.submit_cancelled(id=holder.child)])
+
+
+def test_child_in_a_hidden_queue_looks_missing(holder):
+    missing = holder.retry([holder.child]).items
+    assert holder.retry([holder.submit_cancelled("bank", id=holder.child)]).items == missing
+    assert holder.broker.client.states([holder.child]) == ["cancelled"]
+
+
+@pytest.mark.parametrize("target", ["older", "dependent of a hidden task"])
+def test_retry_does_not_cascade_to_other_work(holder, target):
+    id = holder.older
+    if target != "older":
+        id = holder.broker.client.submit("job", queue="shop", depends_on=[holder.submit_cancelled("bank")]).raw_id
+    child = holder.submit_claimed(holder.child)
+    holder.session.report_many([[child.raw_id, child.fence, FOLLOW, [id, "result"]]])
+    holder.client.cancel(holder.child)
+    with pytest.raises(PermissionDenied):
+        holder.retry([holder.child])
