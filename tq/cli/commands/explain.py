@@ -234,6 +234,7 @@ def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
     if held:
         call = " --call STEP" if len(held) > 1 else ""
         advice += [
+            f"to see the arguments of the held calls, run `tq replay MODULE {id}` with the deployed code",
             f"if the arguments, key or name of {recorded} changed, reuse its result with "
             f"`tq resolve {id} use-recorded{call}`",
             f"if {' or '.join(held)} is a new step, run it with `tq resolve {id} run-new{call}`",
