@@ -87,9 +87,13 @@ def _needed_ids(facts: ExplainFacts) -> list[str]:
 
 def _stopped_first(parent: ExplainFacts, child: ExplainFacts) -> bool:
     """Return whether the parent stopped before its child was cancelled, rather than as a result of that."""
-    if parent["state"] not in FINAL_STATE_NAMES:
+    if parent["state"] not in FINAL_STATE_NAMES and "cleanup_started_at" not in parent:
         return bool(parent.get("cancelling"))
-    cancelled_at = child.get("ended_at") or 0
+    cancelled_at = _stopped_at(child)
     # Times can be equal. A parent that the cancellation resumed has started again since then.
     was_resumed = parent["state"] != "cancelled" and (parent.get("started_at") or 0) >= cancelled_at
-    return (parent.get("ended_at") or 0) <= cancelled_at and not was_resumed
+    return _stopped_at(parent) <= cancelled_at and not was_resumed
+
+
+def _stopped_at(facts: ExplainFacts) -> float:
+    return facts.get("cleanup_started_at") or facts.get("ended_at") or 0

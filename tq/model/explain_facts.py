@@ -5,12 +5,13 @@ The state machine builds ``WireFacts``. The client converts IDs to strings and t
 on the state, and on the broker's version. The facts also include the task view or the group view (``tq.model.views``).
 """
 
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from tq.model.views import GroupView, QueuePauseView
 
 IdT = TypeVar("IdT", bytes, str)
 """A task or group ID: bytes on the wire, and a string in the client."""
+CleanupStatus = Literal["scheduled", "running", "stuck", "failed", "complete"]
 
 
 def is_argument_error(snooze_error: str) -> bool:
@@ -75,7 +76,10 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     queue_length: int
     queue_max_length: int
 
-    # A finished durable task.
+    # A durable task that has failed or was cancelled.
+    cleanup: CleanupStatus
+    cleanup_task: IdT  # The child or compensation that accounts for that status.
+    unfinished_children: list[list[Any]]  # [id, type, state] of some children that have outlived the task.
     is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
     run_again_by: IdT  # The task that took over its steps.
     refused_undos: list[list[Any]]  # [id, type, message] of each compensation that could not be submitted.
@@ -90,6 +94,7 @@ class WireFacts(GroupView, _CommonFacts[bytes], total=False):
     """The facts in an EXPLAIN reply."""
 
     due_in_ms: int
+    cleanup_started_ms: int  # When a task with ``wait_for_cleanup`` failed or was cancelled.
     given_up_in_ms: int  # When an open group fails unless it is closed or gets new members.
 
 
@@ -117,6 +122,7 @@ class ExplainFacts(_CommonFacts[str], total=False):
     created_at: float
     started_at: float | None
     ended_at: float | None
+    cleanup_started_at: float
     due_in: float
     given_up_in: float
     arguments: str | None  # A preview of the call's arguments.

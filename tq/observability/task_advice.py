@@ -75,6 +75,24 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
     return []
 
 
+def suggest_for_cleanup(facts: ExplainFacts) -> list[Suggestion]:
+    """Return advice about an unsuccessful task's cleanup, and about the children that have outlived the task."""
+    suggestions = []
+    if (id := facts.get("cleanup_task")) and facts["cleanup"] == "stuck":
+        suggestions += [
+            Suggestion("see why the cleanup is stuck", command("tq explain {}", id)),
+            Suggestion("to skip that part of the cleanup, cancel its task", command("tq cancel {}", id)),
+        ]
+    elif id and facts["cleanup"] == "failed" and not facts.get("failed_undos"):
+        suggestions.append(Suggestion("see why the cleanup has failed", command("tq explain {}", id)))
+    return suggestions + [
+        Suggestion(
+            f"the child {type_} is still {state}. Cancel it if it is no longer needed", command("tq cancel {}", id)
+        )
+        for id, type_, state in facts.get("unfinished_children", ())
+    ]
+
+
 def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
     """Return advice for the first reason why a pending task has not started.
 

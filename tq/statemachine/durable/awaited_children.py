@@ -5,7 +5,7 @@ A listed child therefore need not exist. The index is derived from the step log,
 
 | Key in KEYS                           | Value                             |
 |---------------------------------------|-----------------------------------|
-| awaited_children(task), record number | CBOR list of the children's IDs   |
+| awaited_children(task), record number | CBOR ``cleanup_rows.Children``    |
 | awaiting_parent(child)                | the task's ID                     |
 """
 
@@ -25,13 +25,11 @@ SLICE_RECORDS: Final = 100
 
 def add(txn: Txn, parent: bytes, number: int, record: bytes) -> None:
     """Index the children in the parent's step record ``number``, if it lists any."""
-    ids = [
-        id
-        for id in cleanup_rows.read_children(record)
-        if id != parent and references.is_child(parent, id) and find_parent(txn, id) in (None, parent)
-    ]
-    if ids:
-        txn.put(Table.KEYS, keys.awaited_children(parent) + keys.pack_u64(number), cbor.dumps(ids))
+    children = cleanup_rows.read_children(record)
+    if children is not None and (
+        ids := [id for id in children.ids if id != parent and references.is_child(parent, id)]
+    ):
+        txn.put(Table.KEYS, keys.awaited_children(parent) + keys.pack_u64(number), cbor.dumps([ids, children.queues]))
         txn.put_many(Table.KEYS, [(keys.awaiting_parent(id), parent) for id in ids])
 
 
@@ -39,14 +37,15 @@ def find_parent(txn: ReadTxn, child: bytes) -> bytes | None:
     return txn.get(Table.KEYS, keys.awaiting_parent(child))
 
 
-def read_slice(txn: ReadTxn, parent: bytes, below: int) -> tuple[list[bytes], int]:
-    """Return some children from the records numbered below ``below``, newest first, and the next bound or 0."""
+def read_slice(txn: ReadTxn, parent: bytes, below: int) -> tuple[list[cleanup_rows.Children], int]:
+    """Return some of the records numbered below ``below``, newest first, and the next bound or 0."""
     prefix = keys.awaited_children(parent)
     rows = txn.scan_back(Table.KEYS, prefix, prefix + keys.pack_u64(below), SLICE_RECORDS)
-    ids = [id for _key, raw in rows for id in reversed(cbor.loads(raw))]
-    return ids, keys.unpack_u64(rows[-1][0].removeprefix(prefix)) if len(rows) == SLICE_RECORDS else 0
+    records = [cleanup_rows.Children(*cbor.loads(raw)) for _key, raw in rows]
+    return records, keys.unpack_u64(rows[-1][0].removeprefix(prefix)) if len(rows) == SLICE_RECORDS else 0
 
 
 def delete(txn: Txn, parent: bytes) -> None:
     for key, raw in scan(txn, Table.KEYS, keys.awaited_children(parent)):
-        txn.delete_many(Table.KEYS, [key, *map(keys.awaiting_parent, cbor.loads(raw))])
+        ids, _queues = cbor.loads(raw)
+        txn.delete_many(Table.KEYS, [key, *[keys.awaiting_parent(id) for id in ids if find_parent(txn, id) == parent]])

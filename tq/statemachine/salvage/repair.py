@@ -22,7 +22,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.durable.pending_copy import read_pending_copy
 from tq.statemachine.queues.interning import NameTable
-from tq.statemachine.salvage import declarations, groups, limit_rows, waits
+from tq.statemachine.salvage import cleanups, declarations, groups, limit_rows, waits
 from tq.statemachine.salvage.rows import Losses, add_if_missing, delete_prefix, read_tasks
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
@@ -62,6 +62,7 @@ def repair(txn: Txn) -> Losses:
             losses.affected[task.id] = "compensation for a step"
     declarations.rebuild(txn, losses)
     groups.rebuild(txn, headless, losses)
+    cleanups.rebuild(txn, headless, losses)
     waits.rebuild(txn, losses)
     _unlink_broken_replacements(txn, losses)
     limit_rows.rebuild(txn)
@@ -203,7 +204,7 @@ def _rebuild_indexes(txn: Txn) -> None:
         for kind, time_ms in _list_timers(txn, task).items():
             if time_ms:
                 add_if_missing(txn, Table.TIMERS, keys.timer(kind, time_ms, task.id))
-        if holds_unique_key(task.flags, task.state):
+        if holds_unique_key(task):
             txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
         if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value):
             queue, lane = inputs.queue_and_lane(txn, task)

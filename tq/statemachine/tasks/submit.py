@@ -303,6 +303,7 @@ class _AcceptedBatch:
         self.position = 0  # The position of the current item.
         self.edge_count = 0  # The total number of dependencies of the accepted tasks.
         self.has_debounced = False
+        self.checks_length = True  # Whether a queue's `max_length` applies.
         self.originals: dict[bytes, Spec] = {}  # What to compare instead of a task, by its encoding with all options.
         self.submitted_hashes: dict[bytes, bytes] = {}  # The content hashes of those that were accepted, by ID.
         self.grouping: GroupSubmission | None = None  # Set if the batch also creates or extends groups.
@@ -336,9 +337,11 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
     return [items, grouping.items]
 
 
-def submit_unchanged(ctx: ApplyContext, raw: bytes) -> SubmitItem:
+def submit_unchanged(ctx: ApplyContext, raw: bytes, *, checks_length: bool = True) -> SubmitItem:
     """Submit a compensation or rerun, whose options were decided earlier, and return its response item."""
-    return _submit_general(ctx, _AcceptedBatch(ctx.txn), Submit([raw]), [_parse_or_reject(ctx, raw)], fills=False)[0]
+    batch = _AcceptedBatch(ctx.txn)
+    batch.checks_length = checks_length
+    return _submit_general(ctx, batch, Submit([raw]), [_parse_or_reject(ctx, raw)], fills=False)[0]
 
 
 def submit_hook(ctx: ApplyContext, spec: Spec) -> bool:
@@ -762,7 +765,7 @@ def _check_queue_length(ctx: ApplyContext, batch: _AcceptedBatch, queue: str) ->
         return None
     max_length, counter_keys = length_limit
     length = _queue_length(ctx, counter_keys) + batch.counts_by_queue.get(queue, 0)
-    if length < max_length:
+    if length < max_length or not batch.checks_length:
         return None
     error = QueueFull(
         f"queue {queue!r} is full ({length} of {max_length} tasks). Submit again when workers have started some of them, "

@@ -9,7 +9,7 @@ import attrs
 
 from tq.client.models import WorkerInfo
 from tq.model.explain_facts import ExplainFacts
-from tq.observability.task_advice import Suggestion, suggest_fixes
+from tq.observability.task_advice import Suggestion, suggest_fixes, suggest_for_cleanup
 from tq.util.shell_quote import command
 from tq.web.ui.health_summary import capitalize_first
 
@@ -22,6 +22,10 @@ CELERY_BUILTIN_PREFIX: Final = "celery."
 def suggest_actions(facts: ExplainFacts, workers: Sequence[WorkerInfo] | None) -> list[Suggestion]:
     """Return the advice for a task's page. ``workers`` is None if they cannot be listed."""
     return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in suggest_fixes(facts, workers or ())]
+
+
+def suggest_cleanup_actions(facts: ExplainFacts) -> list[Suggestion]:
+    return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in suggest_for_cleanup(facts)]
 
 
 def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:

@@ -29,7 +29,7 @@ from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_param
 from tq.web.ui.render import strip_state
 from tq.web.ui.resubmit import get_editable_payload
 from tq.web.ui.site import PAGE_HEADERS, SEE_OTHER, PageRequest, is_automatic_refresh, may_run
-from tq.web.ui.suggestions import suggest_actions
+from tq.web.ui.suggestions import suggest_actions, suggest_cleanup_actions
 
 TASKS_SHOWN: Final = 50
 JOBS_SHOWN: Final = 100
@@ -137,7 +137,7 @@ async def show_task(page: PageRequest) -> Response:
         tree=await task_tree.load_tree(
             client, explanation, [row.step for row in step_table.rows] if step_table else ()
         ),
-        suggestions=suggest_actions(subject, workers),
+        suggestions=suggest_actions(subject, workers) + suggest_cleanup_actions(facts),
         limit_wait=facts.get("limit", {}),
         steps=step_table,
         stored_values={} if stored is None else stored.values,
