@@ -36,6 +36,7 @@ from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
+from tq.worker.outer_decorators import warn_about_outer_decorators
 from tq.worker.resources import create_resources, plan_resources
 from tq.worker.settings import WorkerSettings
 
@@ -117,6 +118,7 @@ class Worker:
         self._stack = ExitStack()
         self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
         app_handlers, middleware, resource_factories = unpack_app(app)
+        warn_about_outer_decorators()
         handlers = self._prepare_handlers(app_handlers, middleware, resource_factories, app)
         self._types = handlers.types
         self._queues = list(queues)

@@ -59,6 +59,7 @@ from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
 from tq.worker.logger import get_log
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
+from tq.worker.outer_decorators import warn_about_outer_decorators
 from tq.worker.process_state import exits, forks, telemetry
 from tq.worker.process_state.restore import WorkerProcessState
 from tq.worker.process_state.thread_contexts import isolate_new_threads
@@ -576,6 +577,7 @@ class Worker:
             slots=settings.concurrency,
             brokers=str(AddressRotation(self._access.addresses)),
         )
+        warn_about_outer_decorators()
         watcher: FileWatcher | None = None
         if self._reload_since_ms is not None:
             watcher = FileWatcher(

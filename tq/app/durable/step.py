@@ -38,6 +38,7 @@ from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.mistakes import check_awaited, check_not_dropped
 from tq.worker.handlers import is_async_callable
+from tq.worker.outer_decorators import note_declaration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -66,6 +67,7 @@ class _BaseStep(Generic[P, R]):
         # Copy the function's name and docstring to the step. ``Any`` satisfies the type checker.
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
+        note_declaration("step", self)
         self.function = function
         self.key = key
         self.undo = undo
