@@ -15,17 +15,19 @@ hash key that all clients share, and it would not match the tasks of older clien
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Never, Protocol, TypeVar
 
 import attrs
 
 from tq.app.definition import TaskCall
 from tq.app.effects import Effects, client_call
-from tq.app.identity import identify_value
+from tq.app.identity import Identity, identify_value
 from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, coerce
-from tq.app.serialization.custom_codecs import guarded, is_randomized
+from tq.app.serialization.custom_codecs import guarded, is_randomized, may_store_defaults
+from tq.app.serialization.model_defaults import force_store_defaults
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.specs import TaskSpec
@@ -108,7 +110,7 @@ def has_same_call(task: TaskInfo, call: TaskCall) -> bool:
     try:
         existing = guarded(definition.codec).decode(task.payload or b"", task.content_type or "", hints)
         identify = definition.argument_rule.identify
-        return identify(coerce(existing, hints), hints).matches(identify(coerce(bound, hints), hints))
+        return _are_same(definition.codec, existing, bound, lambda each: identify(coerce(each, hints), hints))
     except OSError:
         raise
     except Exception:  # noqa: BLE001  # A payload that the codec cannot read or compare belongs to another call.
@@ -132,12 +134,22 @@ def complete_promise(
                 raise
             content_type, data = task.result_content_type or "", task.result
             existing = guarded(codec).decode(data, content_type, hint)
-            if not identify_value(existing, hint).matches(identify_value(value, hint)):
+            if not _are_same(codec, existing, value, lambda each: identify_value(each, hint)):
                 raise
         except (InvalidRequest, NotFound, PermissionDenied):  # The existing value cannot be compared.
             raise conflict from None
         result = yield from client_call(app, method, promise, data, content_type=content_type)
     return result
+
+
+def _are_same(codec: Codec, existing: Any, value: Any, identify: Callable[[Any], Identity]) -> bool:
+    """Compare a decoded value with a new one, whose generated defaults are unset even if ``existing`` stores them."""
+    if may_store_defaults(codec, value):
+        # A custom codec may not use the option, and so may accept a model that cannot be sent with it.
+        with force_store_defaults(True), suppress(InvalidRequest):
+            if identify(existing).matches(identify(value)):
+                return True
+    return identify(existing).matches(identify(value))
 
 
 def _resolve(

@@ -10,7 +10,8 @@ repeat it, so that workers of all releases find the record and compute the same 
 | Custom            | Hash of the encoded values | Sealed hash of the values  |
 | Randomized        | Sealed hash of the values  | None                       |
 
-Any custom codec may be a cipher, so the hash of its values is always sealed (``history_secrets.py``).
+Any custom codec may be a cipher, so the hash of its values is always sealed (``history_secrets.py``). Values are
+encoded without ``store_defaults`` for these hashes, so that the option can change while tasks are unfinished.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, encode_coercing
-from tq.app.serialization.custom_codecs import guarded, is_default, is_randomized
+from tq.app.serialization.custom_codecs import guarded, is_default, may_store_defaults
+from tq.app.serialization.model_defaults import force_store_defaults
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
 
@@ -118,6 +120,7 @@ class Fingerprinter:
 
     def add_signal(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
         """Add the value of the signal ``name``, which ``codec`` has encoded as ``data``."""
+        data = _encode_for_key(codec, value, hint, data)
         self._note_codec(f"signal {name}", codec, value, hint, data)
         self._encoded.append(task_key(name, data))
         try:
@@ -132,9 +135,10 @@ class Fingerprinter:
 
     def finish_batch(self, calls: Iterable[TaskCall], payloads: list[bytes], name: str) -> Fingerprint:
         """Return the fingerprint of a ``submit_many`` call of the task ``name``."""
-        sorted_forms, unsorted_forms = [], []
-        for call, payload in zip(calls, payloads, strict=True):
-            _payload, identity = self._identify_call(call, payload)
+        encoded_forms, sorted_forms, unsorted_forms = [], [], []
+        for call, sent_payload in zip(calls, payloads, strict=True):
+            payload, identity = self._identify_call(call, sent_payload)
+            encoded_forms.append(payload)
             if identity is None or isinstance(identity.reduced, bytes):
                 unsorted_form = payload if identity is None else identity.reduced
             else:
@@ -143,15 +147,14 @@ class Fingerprinter:
             sorted_forms.append(task_key(name, unsorted_form))
         values = self._error or batch_key(name, sorted_forms)
         return Fingerprint(
-            batch_key(name, payloads), values, self._codecs, self._is_repeatable, batch_key(name, unsorted_forms)
+            batch_key(name, encoded_forms), values, self._codecs, self._is_repeatable, batch_key(name, unsorted_forms)
         )
 
     def _identify_call(self, call: TaskCall, payload: bytes | None) -> tuple[bytes, Identity | None]:
         """Return a call's payload and identity. The identity is None if it is the payload itself, or if it fails."""
         definition = call.definition
         codec, (bound, hints) = definition.codec, call.bind()
-        if payload is None:
-            _content_type, payload = encode_coercing(guarded(codec), bound, hints)
+        payload = _encode_for_key(codec, bound, hints, payload)
         if is_default(codec) and not definition.argument_rule.may_ignore_some(bound):
             return payload, None
         self._note_codec(definition.name, codec, bound, hints, payload)
@@ -168,7 +171,18 @@ class Fingerprinter:
     def _note_codec(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
         if not is_default(codec) and name not in self._codecs:
             self._codecs[name] = codec
-            self._is_repeatable &= not is_randomized(codec, value, hint, data)
+            self._is_repeatable &= _encode_for_key(codec, value, hint, None) == data
+
+
+def _encode_for_key(codec: Codec, value: Any, hint: Any, sent: bytes | None) -> bytes:
+    """Return the codec's output without ``store_defaults``. ``sent`` is its ordinary output, if that is known."""
+    if sent is not None and not may_store_defaults(codec, value):
+        return sent
+    try:
+        with force_store_defaults(False):
+            return encode_coercing(guarded(codec), value, hint)[1]
+    except InvalidRequest:  # Some models can be sent only with the option, so no history has another key for them.
+        return encode_coercing(guarded(codec), value, hint)[1]
 
 
 def fingerprint_nodes(nodes: Nodes, combine: Combine) -> Fingerprint:

@@ -18,7 +18,7 @@ from tq.app.serialization.error_text import format_location
 from tq.app.serialization.json_values import ConversionError, Problem, find_problem
 from tq.app.serialization.resolve_field_types import UnresolvedTypeError
 from tq.app.serialization.typed_json import build_converter
-from tq.errors import InvalidRequest
+from tq.errors import ConfigError, InvalidRequest
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
@@ -88,15 +88,33 @@ class _ArgumentCache(NamedTuple):
 class JsonCodec:
     """The default codec, which serializes values as JSON according to their type hints.
 
-    A value either arrives equal to what was sent, or is rejected with an error that identifies the offending field.
+    The sender checks that a value reads back equal, and otherwise rejects it with an error that identifies the
+    offending field. That check cannot detect a default that the receiver computes differently, and it ignores details
+    such as the name of a time zone. The task reference lists these differences under "Values that can change".
 
     Raw bytes bypass JSON and use the content type ``application/octet-stream``. This applies to a ``bytes`` result, and
     to the argument of a task whose only parameter is declared as ``bytes``.
+
+    Args:
+        store_defaults: Whether to send the values that a Pydantic model's default factories have generated. Use True if
+            you send models: generated values then arrive unchanged, and other unset fields stay unset. By default,
+            neither is guaranteed, and tq logs one warning for each affected model. False only silences that warning.
+
+    Raises:
+        ConfigError: ``store_defaults`` is not True, False or None.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, store_defaults: bool | None = None) -> None:
+        if store_defaults is not None and type(store_defaults) is not bool:
+            raise ConfigError(f"`store_defaults` must be True, False or None, not {store_defaults!r}")
+        self._store_defaults = store_defaults
         self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
-        self._result_converters = ConverterCache()
+        self._result_converters = ConverterCache(store_defaults)
+
+    @property
+    def store_defaults(self) -> bool | None:
+        """The option that was passed to the constructor."""
+        return self._store_defaults
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -171,7 +189,7 @@ class JsonCodec:
             for name, value in arguments.items():
                 converter = converters.get(name)
                 if converter is None:
-                    converter = converters[name] = build_converter(hints.get(name, Any))
+                    converter = converters[name] = build_converter(hints.get(name, Any), self._store_defaults)
                 json_arguments[name] = (
                     value if value.__class__ in converter.passthrough_types else converter.to_json(value)
                 )
@@ -208,7 +226,7 @@ class JsonCodec:
                 if converter is None:
                     if name not in hints:
                         continue
-                    converter = converters[name] = build_converter(hints[name])
+                    converter = converters[name] = build_converter(hints[name], self._store_defaults)
                 # Values of the `passthrough_types` need no conversion.
                 if value.__class__ not in converter.passthrough_types:
                     arguments[name] = converter.from_json(value)
@@ -238,7 +256,8 @@ class JsonCodec:
 class ConverterCache:
     """The converters of recently used type hints."""
 
-    def __init__(self) -> None:
+    def __init__(self, store_defaults: bool | None = False) -> None:
+        self._store_defaults = store_defaults
         self._entries: dict[Hashable, tuple[Any, Converter]] = {}  # Holding the hint keeps its key unique.
 
     def get(self, hint: Any) -> Converter:
@@ -246,7 +265,7 @@ class ConverterCache:
         cached = self._entries.get(key)
         if cached is None:
             _clear_if_full(self._entries)
-            cached = self._entries[key] = (hint, build_converter(hint))
+            cached = self._entries[key] = (hint, build_converter(hint, self._store_defaults))
         return cached[1]
 
 

@@ -20,9 +20,10 @@ from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, js
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields, to_standard
+from tq.app.serialization.model_defaults import FORCED_STORE_DEFAULTS, DefaultsCheck, dump_with_defaults
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.passive_classes import is_passive_dataclass
-from tq.app.serialization.pydantic_models import iter_dumps, load_model
+from tq.app.serialization.pydantic_models import dump_model, load_model
 from tq.app.serialization.roundtrip import find_difference
 
 NONE: Final = type(None)
@@ -611,24 +612,46 @@ class TypedDictConverter(Converter):
 
 
 class PydanticConverter(Converter):
-    """The converter for a Pydantic model. It uses the first way of dumping the model that reads back unchanged."""
+    """The converter for a Pydantic model. ``store_defaults`` is the option of ``JsonCodec``."""
 
     verifies_round_trip = True
 
-    def __init__(self, cls: type) -> None:
+    def __init__(self, cls: type, store_defaults: bool | None) -> None:
         self._cls = cls
+        self._store_defaults = store_defaults
+        self._check = DefaultsCheck(cls)
 
     def to_json(self, value: Any) -> Any:
-        """Return the first JSON form of the model that reads back unchanged, or raise the last problem found."""
         _check_instance(value, self._cls, self._cls.__name__)
+        forced = FORCED_STORE_DEFAULTS.get()
+        store_defaults = self._store_defaults if forced is None else forced
+        if store_defaults:
+            return dump_with_defaults(value, lambda marked: self._dump(value, marked, (True,))[0])
+        # Step keys and child task IDs are hashes of this form, so it must never change.
+        data, restored, has_only_set_fields = self._dump(value, value, (True, False))
+        if store_defaults is None:
+            if has_only_set_fields:
+                self._check.check_left_out(restored)
+            else:
+                self._check.check_written(value)
+        return data
+
+    def _dump(self, expected: Any, model: Any, exclude_unset_choices: tuple[bool, ...]) -> tuple[Any, Any, bool]:
+        """Find the first JSON form of ``model`` that reads back as ``expected``, or raise the last problem found.
+
+        Returns that form, the model that was read back, and the choice for ``exclude_unset``.
+        """
         problem = None
-        for data in iter_dumps(value):
-            try:
-                problem = find_difference(value, self.from_json(data))
-            except ConversionError as error:
-                problem = error.problem
-            if problem is None:
-                return data
+        for exclude_unset in exclude_unset_choices:
+            for by_alias in (True, False):  # A model may use different aliases for reading and writing.
+                data = dump_model(model, by_alias=by_alias, exclude_unset=exclude_unset)
+                try:
+                    restored = self.from_json(data)
+                    problem = find_difference(expected, restored)
+                except ConversionError as error:
+                    problem = error.problem
+                if problem is None:
+                    return data, restored, exclude_unset
         assert problem is not None
         raise ConversionError(problem.reason, problem.location)
 

@@ -6,11 +6,13 @@ take a path that no replay repeats, or end in the middle of a replay and be paus
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
 from tq.app.serialization.coercion import encode_coercing
+from tq.app.serialization.model_defaults import iter_models
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
@@ -26,6 +28,13 @@ _REDACTED_REASON: Final = "the value does not fit its declared type (details are
 def is_default(codec: Codec) -> bool:
     """Return whether a codec is known to produce plain JSON. A subclass of ``JsonCodec`` may produce anything."""
     return codec.__class__ is JsonCodec
+
+
+def may_store_defaults(codec: Codec, value: Any) -> bool:
+    """Return whether ``store_defaults`` may affect a value's encoding. A custom codec may contain a ``JsonCodec``."""
+    if (type(codec) is JsonCodec and not codec.store_defaults) or "pydantic" not in sys.modules:
+        return False
+    return next(iter_models(value), None) is not None
 
 
 def encrypts(codec: Codec | None) -> bool:

@@ -7,19 +7,9 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import Any, Final
+from typing import Any
 
 from tq.app.serialization.json_values import ConversionError
-
-_DUMP_OPTIONS: Final = [
-    {"by_alias": by_alias, "exclude_unset": exclude_unset}
-    for exclude_unset in (True, False)
-    for by_alias in (True, False)
-]
-"""The ``model_dump`` options to try, in order, until the model reads back unchanged.
-
-Several are needed because a model tracks which fields were set, and may use different aliases for reading and writing.
-"""
 
 
 def is_model(cls: Any) -> bool:
@@ -48,19 +38,15 @@ def root_model_type(cls: Any) -> Any:
     )
 
 
-def iter_dumps(model: Any) -> Any:
-    """Yield several JSON forms of a model, the preferred one first. Raises ``ConversionError``.
-
-    The forms differ in whether they use field aliases and include unset fields. Not every model can read every form, so
-    the caller takes the first one that reads back unchanged.
-    """
-    for options in _DUMP_OPTIONS:
-        try:
-            data = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
-        except ValueError as error:
-            reason = f"Pydantic cannot serialize the model as JSON ({error}). Convert the value to plain data, or give its field a serializer. For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
-            raise ConversionError(reason) from error
-        yield data
+def dump_model(model: Any, *, by_alias: bool, exclude_unset: bool) -> Any:
+    """Return one JSON form of a model. Raises ``ConversionError``."""
+    try:
+        return model.model_dump(
+            mode="json", round_trip=True, warnings=False, by_alias=by_alias, exclude_unset=exclude_unset
+        )
+    except ValueError as error:
+        reason = f"Pydantic cannot serialize the model as JSON ({error}). Convert the value to plain data, or give its field a serializer. For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
+        raise ConversionError(reason) from error
 
 
 def load_model(cls: Any, data: Any) -> Any:

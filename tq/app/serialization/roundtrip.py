@@ -19,9 +19,21 @@ from tq.app.serialization.json_values import Problem
 from tq.app.serialization.library_advice import library_advice
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.pydantic_models import is_model, model_contents
+from tq.errors import RemoteError
 
 _MISSING: Final = object()
 """Stands for a field that was never set."""
+
+
+class ErrorStandIn:
+    """Marks the exception classes that tq creates for stored step errors."""
+
+    __slots__ = ()
+
+
+def is_remote_stand_in(value: Any) -> bool:
+    """Return whether a value replaces an error whose class is missing. It is serialized as a plain ``RemoteError``."""
+    return isinstance(value, ErrorStandIn) and isinstance(value, RemoteError)
 
 
 def find_difference(original: Any, restored: Any) -> Problem | None:
@@ -39,7 +51,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
     if isinstance(original, (list, tuple)) and isinstance(restored, (list, tuple)):
         return _compare_items(original, restored)
     if restored.__class__ is cls:
-        names = _field_names(cls)
+        names = field_names(cls)
         if names is not None:  # A dataclass or attrs class.
             return _compare_fields(names, original, restored)
     if isinstance(original, Mapping) and isinstance(restored, Mapping):
@@ -48,6 +60,8 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         is_same = set(map(_comparison_key, original)) == set(map(_comparison_key, restored))
         return None if is_same else _describe_change(original, restored)
     if restored.__class__ is not cls:
+        if is_remote_stand_in(original) and original == restored:
+            return None
         if (items := from_array(original)) is not original:
             return find_difference(items, restored)
         original = from_numpy(original)
@@ -65,7 +79,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
 
 
 def _describe_class_change(cls: type, restored_class: type) -> Problem:
-    can_be_declared = is_model(cls) or _field_names(cls) is not None or issubclass(cls, enum.Enum)
+    can_be_declared = is_model(cls) or field_names(cls) is not None or issubclass(cls, enum.Enum)
     restored_name = with_article(restored_class)
     advice = library_advice(cls) or ("Declare its actual type" if can_be_declared else f"Convert it to {restored_name}")
     return Problem("", f"{with_article(cls)} would be deserialized as {restored_name}. {advice}")
@@ -148,7 +162,7 @@ def _compare_entries(original: Mapping[Any, Any], restored: Mapping[Any, Any]) -
 
 
 @lru_cache(maxsize=1_000)
-def _field_names(cls: type) -> list[str] | None:
+def field_names(cls: type) -> list[str] | None:
     """Return the field names of a dataclass or attrs class, or None for any other class."""
     if attrs.has(cls):
         return [field.name for field in attrs.fields(cls)]

@@ -1,0 +1,21 @@
+"""Warnings about an application's code, which a process logs only once for each subject."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable
+from typing import Final
+
+SUBJECTS_MAX: Final = 1_000  # An application can create classes at run time.
+
+
+class OnceLogger:
+    """Logs one kind of warning to the logger ``tq``."""
+
+    def __init__(self) -> None:
+        self._reported: set[Hashable] = set()
+
+    def warn(self, subject: Hashable, message: str, *args: object) -> None:
+        if subject not in self._reported and len(self._reported) < SUBJECTS_MAX:
+            self._reported.add(subject)  # This comes first, because a log handler may run the caller again.
+            logging.getLogger("tq").warning(message, *args)
