@@ -8,6 +8,7 @@ DOCS := $(VENV)/docs
 INSTALLED := $(VENV)/.installed
 INSTALLED_TQ := $(VENV)/.installed-tq
 INSTALLED_SDKS := $(VENV)/.installed-sdks
+INSTALLED_LIBRARIES := $(VENV)/.installed-libraries
 CONSTRAINTS := deploy/constraints.txt
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS)
 MINUTES ?= 10
@@ -100,7 +101,7 @@ test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON
 test-compat: $(INSTALLED)  ## run the previous release's own tests against the current code [QUICK=1]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
 
-test-release: $(INSTALLED) $(INSTALLED_SDKS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
+test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
 	$(PYTEST) --numprocesses=4 -m release $(SLOW_TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow test-release test-compat  ## run every test
@@ -203,6 +204,10 @@ $(INSTALLED): pyproject.toml $(CONSTRAINTS) | $(BIN)/python
 	@touch $@ $(INSTALLED_TQ)
 
 $(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTALLED)
+	$(INSTALL) --requirement $<
+	@touch $@
+
+$(INSTALLED_LIBRARIES): tests/integration/libraries/requirements.txt | $(INSTALLED)
 	$(INSTALL) --requirement $<
 	@touch $@
 

@@ -23,6 +23,8 @@ PATHS = (
     "tests/integration/cluster/web/test_http_schema.py",
     "tests/simulation/cluster/test_broker_random.py::test_mutation_is_detected",
     "tests/system/powerloss/test_powerloss.py::test_checks_fail_when_syncs_are_removed",
+    # The errors and values of libraries that CI does not install.
+    "tests/integration/libraries/",
     # Long tests whose subject another test in CI covers.
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",

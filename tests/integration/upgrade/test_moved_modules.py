@@ -61,7 +61,7 @@ def run_python(program: str, *arguments: str, path: Path | None = None, strict: 
 def test_stored_class_paths_are_the_same_as_in_the_release(old: Old) -> None:
     class_names, error_names = json.loads(run_python(RELEASED_NAMES, path=old.code))
     assert [serialization.find_class(name) for name in class_names] == CLASSES
-    assert [serialization._class_path(cls) for cls in CLASSES] == class_names
+    assert [serialization.class_path_of(cls) for cls in CLASSES] == class_names
     assert [outcomes.error_type_name(error) for error in ERRORS] == error_names
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tq.app.durable.serialization import restore_error
+from tq.app.durable.errors.restore import restore_error
 from tq.app.serialization.codecs import Codec
 from tq.errors import InvalidRequest
 from tq.model.step_record import StepRecord

@@ -13,6 +13,7 @@ from tq.contrib.django.framework import SUCCESSFUL, base, create_result, framewo
 from tq.contrib.django.results import get_enqueue_time
 from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fields
 from tq.model.enums import FAIL
+from tq.util.credential_headers import mask_headers
 from tq.worker.attempts.outcomes import Result, outcome_of_result
 from tq.worker.context import Context
 from tq.worker.middleware import is_suspended
@@ -74,7 +75,9 @@ class Attempt:
         context = self.context
         if context.lost or is_suspended(context) or context.will_retry(error) or not claim_signal(context):
             return False
-        self.fail(f"{type(error).__module__}.{type(error).__qualname__}", "".join(format_exception(error)))
+        self.fail(
+            f"{type(error).__module__}.{type(error).__qualname__}", "".join(map(mask_headers, format_exception(error)))
+        )
         return True
 
     def fail(self, exception_path: str, traceback: str) -> None:

@@ -29,6 +29,7 @@ from tq.protocol.outcomes import (
     is_valid_content_type,
     replace_surrogates,
 )
+from tq.util.credential_headers import mask_headers
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding, keeps_backoff
 from tq.worker.attempts.limit_requests import Uses
 
@@ -249,9 +250,9 @@ def error_type_name(error_type: type[BaseException]) -> str:
 
 
 def error_message(error: object) -> str:
-    """Return ``str(error)`` as valid UTF-8, or a placeholder if ``str`` raises."""
+    """Return ``str(error)`` as valid UTF-8 with credential headers masked, or a placeholder if ``str`` raises."""
     try:
-        return outcomes.replace_surrogates(str(error))
+        return mask_headers(outcomes.replace_surrogates(str(error)))
     except Stopped:
         # The worker raises ``Stopped`` to interrupt the handler's thread, so it must propagate.
         raise
@@ -262,7 +263,8 @@ def error_message(error: object) -> str:
 def _format_traceback(error: BaseException) -> str:
     """Format an exception's traceback without tq's leading frames, or return a placeholder if that fails."""
     try:
-        return "".join(traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__)))
+        lines = traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__))
+        return "".join(map(mask_headers, lines))
     except Stopped:
         # The worker raises ``Stopped`` to interrupt the handler's thread, so it must propagate.
         raise

@@ -1,0 +1,251 @@
+"""Tests of the structure, classes and credentials of stored step errors. Real libraries have an integration test."""
+
+from __future__ import annotations
+
+import copy
+import datetime
+import logging
+import smtplib
+import subprocess
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from email import message_from_string
+from functools import reduce
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from urllib.error import HTTPError
+
+import pytest
+
+from tests.support.step_errors import catch_around_step
+from tq import App, JsonCodec, RemoteError, Retry, TaskFailed, step
+from tq.app.durable.errors.describe import NODES_MAX, describe_error
+from tq.app.durable.errors.packed import pack_error
+from tq.app.durable.errors.restore import restore_error
+from tq.model import step_record
+from tq.testing import inline
+
+TOKEN = "canary0123456789"
+
+
+class ServiceError(Exception):
+    def __init__(self, *args: Any, **attributes: Any) -> None:
+        super().__init__(*args)
+        vars(self).update(attributes)
+
+
+class ConnectionLostError(ServiceError):
+    connection: Any
+
+    def __str__(self) -> str:
+        return f"lost {self.connection.host}"
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+class Place(NamedTuple):
+    host: str
+    socket: object
+
+
+@dataclass(frozen=True)
+class Request:
+    url: str
+    headers: dict[str, str]
+
+
+class Coded(str):
+    code: str
+
+
+def coded(text: str, code: str) -> Coded:
+    string = Coded(text)
+    string.code = code
+    return string
+
+
+def generated(*bases: type, name: str = "Generated") -> Any:
+    return type(name, bases, {})
+
+
+def listing_itself() -> Exception:
+    error: Any = ServiceError()
+    error.errors = [error]
+    return ServiceError(by_field={"name": [error]})
+
+
+def nested_groups(depth: int) -> Exception:
+    leaf: Exception = KeyError("leaf")
+    return reduce(lambda inner, _: ExceptionGroup("group", [inner]), range(depth), leaf)
+
+
+LOST = ConnectionLostError(connection=SimpleNamespace(host="db"))
+# fmt: off
+KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
+    "tuple": (KeyError(("a", datetime.date(2026, 1, 1))), lambda e: e.args),
+    "path in a list": (subprocess.CalledProcessError(1, ["convert", Path("a")]), lambda e: e.cmd),
+    "collections": (ServiceError(data={1: {b"a"}, (2,): deque([frozenset({Path("a")})])}), lambda e: e.data),
+    "next to an object": (ServiceError({"code": 7, "socket": object()}), lambda e: e.args[0]["code"]),
+    "named tuple": (ServiceError(place=Place("db", object())), lambda e: (type(e.place), e.place.host)),
+    "string with attributes": (ServiceError(detail={"a": [coded("no", "bad")]}), lambda e: e.detail["a"][0].code),
+    "error that lists itself": (listing_itself(), lambda e: e.by_field["name"][0].errors == e.by_field["name"]),
+    "deep groups": (nested_groups(12), repr),
+    "errno": (FileNotFoundError(2, "missing", Path("a"), None, "b"), lambda e: (e.args, e.errno, e.filename2)),
+    "OSError without errno": (smtplib.SMTPSenderRefused(550, b"no", "a@example.org"), lambda e: (e.args, e.errno)),
+    "field in C": (AttributeError("missing", name="colour"), lambda e: e.name),
+    "syntax error": (SyntaxError("bad", ("a.py", 1, 2, "x")), lambda e: (e.lineno, e.offset)),
+    "message from an object": (LOST, lambda e: {ConnectionLostError: "found"}[type(e)]),
+    "nested message from an object": (ValueError(LOST), lambda e: str(e.args[0])),
+    "urllib": (HTTPError("/", 429, "Slow", message_from_string("retry-after: 7"), None), lambda e: e.headers["Retry-After"]),
+    "prose about credentials": (ValueError("card authorization: declined. Unknown cookie: oatmeal"), lambda e: e.args),
+    "other keys": (ServiceError({"Idempotency-Key": "a", "token": "b", "authorization": {"id": "c"}}), lambda e: e.args),
+    "header names": (ServiceError(["authorization", "cookie"]), lambda e: e.args),
+}
+# fmt: on
+
+
+@pytest.mark.parametrize(("error", "observe"), KEPT.values(), ids=KEPT)
+def test_copy_behaves_like_the_original(error: Exception, observe: Callable[[Any], object]) -> None:
+    for each in catch_around_step(error).copies:
+        assert isinstance(each, type(error))
+        assert (observe(each), str(each)) == (observe(error), str(error))
+
+
+def round_trip(error: BaseException, *, has_details: bool = True) -> Any:
+    codec = JsonCodec()
+    packed = pack_error(codec, error)
+    details = describe_error(codec, error, packed) if has_details else ()
+    row = step_record.encode_error(b"key", "step", 0, ["Type", "message", ""], packed.form, details)
+    return restore_error(codec, step_record.decode(step_record.with_extras(row, ordinal=1)))
+
+
+def test_frozen_error_keeps_its_fields() -> None:
+    assert round_trip(FrozenError(7)) == FrozenError(7)
+
+
+def test_record_without_details_has_only_text_and_no_base_classes() -> None:
+    assert round_trip(KeyError((1, b"a")), has_details=False).args == ("(1, b'a')",)
+    assert type(round_trip(generated(KeyError)(), has_details=False)) is RemoteError
+
+
+def test_oversized_and_circular_containers_become_placeholders() -> None:
+    circular: list[Any] = []
+    circular += [circular, circular]
+    error = round_trip(ServiceError(large=[b""] * NODES_MAX, circular=circular, small=[b"a"]))
+    assert error.small == [b"a"]
+    for placeholder in (error.large, error.circular):
+        with pytest.raises(AttributeError):
+            len(placeholder)
+
+
+@pytest.mark.parametrize("retry_after", ["7", None])
+def test_response_keeps_only_its_status_and_retry_after(retry_after: str | None) -> None:
+    headers = {"ETag": "a"} | ({"Retry-After": retry_after} if retry_after else {})
+    error = ServiceError(response=SimpleNamespace(status_code=429, headers=headers, text="body"))
+    for each in catch_around_step(error).copies:
+        assert (each.response.status_code, each.response.headers.get("retry-after")) == (429, retry_after)
+        with pytest.raises(AttributeError, match="ETag"):
+            each.response.headers.get("ETag")
+        with pytest.raises(AttributeError, match=r"response\.text"):
+            _ = each.response.text
+
+
+@pytest.mark.parametrize("bases", [(ServiceError,), (KeyError,), (ConnectionError,), (ServiceError, TimeoutError)])
+def test_generated_class_becomes_a_remote_error_with_its_bases(bases: tuple[type, ...]) -> None:
+    error = generated(generated(*bases, name="Between"))("gone")
+    error.code = 404
+    for each in catch_around_step(error).copies:
+        assert all(isinstance(each, base) for base in (RemoteError, *bases))
+        assert (each.code, each.args, str(each)) == (404, ("gone",), str(error))
+        assert (each.type, each.message) == (f"{__name__}.Generated", str(error))
+        assert copy.copy(each) == each
+
+
+def test_generated_class_without_other_bases_is_a_plain_remote_error() -> None:
+    error = generated(Exception)("gone")
+    error.code = 404
+    for each in catch_around_step(error).copies:
+        assert (type(each), each.code, each.message, each.__cause__) == (RemoteError, 404, "gone", None)
+
+
+@pytest.mark.parametrize("hint", [RemoteError, Any])
+def test_generated_error_can_be_passed_to_a_step(hint: Any) -> None:
+    reported = []
+
+    def report(error: Any) -> None:
+        reported.append(error.message)
+
+    report.__annotations__["error"] = hint
+    catch_around_step(generated(ServiceError)("gone"), then=step(name="report")(report))
+    assert reported == ["gone"]
+
+
+def test_generated_class_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    catch_around_step(generated(ServiceError, name="ReportedOnce")())
+    assert [each.levelno for each in caplog.records if "ReportedOnce" in each.getMessage()] == [logging.WARNING]
+
+
+class Reversed:
+    """A stand-in for a cipher."""
+
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        content_type, data = JsonCodec().encode(value, hint)
+        return content_type, data[::-1]
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        return JsonCodec().decode(data[::-1], content_type, hint)
+
+
+def test_details_pass_through_the_codec() -> None:
+    copies, history = catch_around_step(ServiceError(data={TOKEN: (TOKEN, Path("a"))}), Reversed())
+    assert copies[1].data == {TOKEN: (TOKEN, Path("a"))}
+    assert TOKEN.encode() not in history
+
+
+CREDENTIALS = [
+    *({name: TOKEN} for name in ("Authorization", "proxy-authorization", "Cookie", "Set-Cookie", "X-API-Key")),
+    *({name: TOKEN} for name in ("api-key", "apikey", "PRIVATE-TOKEN", "X-Amz-Security-Token", "HTTP_X_API_KEY")),
+    {"request": {"headers": {"Authorization": [f"Bearer {TOKEN}"]}}, "path": Path("a")},
+    {"Cookie": f"a='1'; b=\"2\"; c={TOKEN}"},
+    [(b"accept", b"*"), (b"authorization", TOKEN.encode())],
+    Request("/", {"Authorization": TOKEN}),
+    SimpleNamespace(headers={"Authorization": TOKEN}),
+    [SimpleNamespace(headers=[("x-goog-api-key", TOKEN)])],
+    ["curl", "-H", f"Authorization: Bearer {TOKEN}", "-H", f"X-Api-Key: {TOKEN}"],
+    f'{{"headers":{{"authorization":"{TOKEN}"}}}}',
+    f'GET /\r\nCookie: a="1"; b={TOKEN}\r\nAuthorization: Digest response="{TOKEN}"\r\n'.encode(),
+    ServiceError(headers={"Authorization": TOKEN}),
+]
+
+
+@pytest.mark.parametrize("value", CREDENTIALS, ids=range(len(CREDENTIALS)))
+def test_credentials_are_not_stored(value: Any) -> None:
+    before = repr(value)
+    copies, history = catch_around_step(ServiceError(value, value=value, nested={1: KeyError(value)}))
+    assert TOKEN.encode() not in history
+    assert TOKEN not in repr((copies[1].args, vars(copies[1])))
+    assert repr(value) == before
+
+
+def test_masking_keeps_the_other_fields() -> None:
+    error = round_trip(ServiceError(request=Request("/", {"Accept": "a", "Cookie": TOKEN})))
+    assert error.request == Request("/", {"Accept": "a", "Cookie": "***"})
+
+
+def test_task_error_does_not_store_credentials() -> None:
+    app = App()
+
+    @app.task(retry=Retry(max_attempts=1))
+    def fail() -> None:
+        raise ValueError({"Authorization": TOKEN})
+
+    with inline(app), pytest.raises(TaskFailed) as raised:
+        fail.submit().result()
+    assert raised.value.remote is not None
+    assert raised.value.remote.message == "{'Authorization': '***'}"
+    assert TOKEN not in raised.value.remote.traceback

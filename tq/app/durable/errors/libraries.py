@@ -1,0 +1,103 @@
+"""Finds the data of errors that is not in ordinary attributes. No library is imported."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple
+
+_RETRY_HEADERS: Final = ("retry-after",)
+
+
+class Excerpt(NamedTuple):
+    """An object of which only its text and these attributes are stored."""
+
+    value: Any
+    attributes: dict[str, Any]
+
+
+class HeaderExcerpt(NamedTuple):
+    """Some HTTP headers by their lowercase names. An absent header has the value None."""
+
+    values: dict[str, str | None]
+
+
+def native_fields(error: BaseException) -> dict[str, Any]:
+    """Return the string and integer fields that are implemented in C, such as ``errno``."""
+    names = [
+        name
+        for cls in type(error).__mro__
+        for name, member in vars(cls).items()
+        if isinstance(member, MemberDescriptorType) and getattr(type(error), name) is member
+    ]
+    fields = {name: getattr(error, name, None) for name in names}
+    return {
+        name: value
+        for name, value in fields.items()
+        if type(value) in (str, int) or (isinstance(error, OSError) and name.startswith("filename") and value)
+    }
+
+
+def copyable_state(error: BaseException) -> dict[str, Any]:
+    """Return the plain replacements for attributes that an error's own ``__reduce__`` offers, as psycopg's does."""
+    if type(error).__setstate__ is not BaseException.__setstate__:  # The state may have any format.
+        return {}
+    original = dict(vars(error))
+    try:
+        reduced: Any = error.__reduce__()
+        return {
+            name: value
+            for name, value in reduced[2].items()
+            if type(value) is dict and original.get(name, value) is not value
+        }
+    except Exception:  # noqa: BLE001  # The class offers no state, or forbids copying.
+        return {}
+    finally:
+        vars(error).update(original)  # Some classes replace their attributes in place.
+
+
+def library_attributes(error: Any, attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes to store instead of those that cannot be serialized, or in addition to them."""
+    found: dict[str, Any] = {}
+    if response := _response_excerpt(attributes.get("response")):
+        found["response"] = response
+    if _is_instance(error, "aiohttp", "ClientResponseError") and (request := error.request_info):
+        # The error's message already contains this URL.
+        found["request_info"] = Excerpt(request, {"method": request.method, "real_url": Excerpt(request.real_url, {})})
+    elif _is_instance(error, "psycopg2", "Error") and error.pgcode:
+        # This property reads the database's response, without which it would return None for every field.
+        names = [name for name in dir(error.diag) if not name.startswith("_")]
+        found["diag"] = Excerpt(error.diag, {name: getattr(error.diag, name) for name in names})
+    elif _is_instance(error, "django.core.exceptions", "ValidationError") and attributes.get("params"):
+        # A message with a plural form is empty until it is formatted.
+        found["message"] = str(error.message) or str(error.message % error.params).replace("%", "%%")
+    return found
+
+
+def is_headers(name: object, value: Any) -> bool:
+    """Return whether an error's attribute holds HTTP headers whose names are case-insensitive."""
+    return (
+        name in ("headers", "hdrs")
+        and not isinstance(value, dict)
+        and (isinstance(value, Mapping) or _is_instance(value, "email.message", "Message"))
+    )
+
+
+def is_lazy_text(value: Any) -> bool:
+    """Return whether a value is one of Django's lazy translations, which has the methods of a string."""
+    return _is_instance(value, "django.utils.functional", "Promise") and hasattr(type(value), "casefold")
+
+
+def _response_excerpt(response: Any) -> Excerpt | None:
+    """Return the status and retry headers of an HTTP response such as those of requests and httpx, or None."""
+    status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)
+    if not isinstance(status, int) or not isinstance(headers, Mapping):
+        return None
+    lowered = {str(name).lower(): value for name, value in headers.items()}
+    kept = {name: str(lowered[name]) if name in lowered else None for name in _RETRY_HEADERS}
+    return Excerpt(response, {"status_code": status, "headers": HeaderExcerpt(kept)})
+
+
+def _is_instance(value: Any, module: str, class_name: str) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get(module), class_name, ()))

@@ -1,0 +1,167 @@
+"""Rebuilds a step's error from its record. ``describe.py`` lists the nodes of the details."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from tq.app.durable.errors.describe import PACKED
+from tq.app.durable.errors.packed import create_error, find_error_class, unpack_error, unpack_member
+from tq.app.durable.errors.stand_ins import Headers, MessageHeaders, SomeHeaders, class_name, override, remote_class
+from tq.app.durable.serialization import NotStored, decode, find_class
+from tq.app.serialization.codecs import Codec
+from tq.app.serialization.nested_values import COLLECTIONS
+from tq.errors import InvalidRequest, RemoteError
+from tq.model.step_record import StepRecord
+from tq.util.warn_once import OnceLogger
+
+_COLLECTIONS_BY_NAME: Final = {cls.__name__: cls for cls in COLLECTIONS}
+_MISSING_CLASSES: Final = OnceLogger()
+
+
+def restore_error(codec: Codec, record: StepRecord) -> BaseException:
+    """Rebuild the exception that a step raised, with a ``RemoteError`` for the original traceback as its cause.
+
+    If the exception cannot be rebuilt, return just the ``RemoteError``.
+    """
+    remote = RemoteError(*(record.error or ("Exception", "", "")))
+    readers: list[Callable[[], BaseException | None]] = [partial(unpack_error, codec, record.raises)]
+    if record.details:
+        readers.insert(0, partial(_Builder(codec, record).build, remote))
+    for read in readers:
+        try:
+            error = read()
+        except Exception:  # noqa: BLE001  # The user's class may have changed, or may forbid subclasses.
+            error = None
+        if error is not None and error is not remote:
+            object.__setattr__(error, "__cause__", remote)  # The class may be frozen.
+            return error
+    return remote
+
+
+class _Builder:
+    """Converts the nodes of one record to values."""
+
+    def __init__(self, codec: Codec, record: StepRecord) -> None:
+        self._codec = codec
+        self._record = record
+        self._enclosing: list[BaseException | None] = []
+        self._messages: list[tuple[BaseException, str]] = []  # Inner errors come before those that contain them.
+
+    def build(self, remote: RemoteError) -> BaseException:
+        _tag, paths, _message, args, attributes = json.loads(decode(self._codec, *self._record.details))
+        error = self._build_error(paths, remote, args, attributes)
+        for each, message in self._messages:
+            if not _can_print(each):
+                override(each, {}, message)
+        return error
+
+    def _build_error(
+        self, paths: list[str], remote: RemoteError, args: list[Any], attributes: dict[str, Any]
+    ) -> BaseException:
+        own_class = find_error_class(paths[0])
+        cls, label = own_class or self._replace_class(paths, remote.type), class_name(paths[0])
+        self._enclosing.append(None)
+        values = [self._build_member(index, node, f"{label}.args[{index}]") for index, node in enumerate(args)]
+        error = self._enclosing[-1] = remote if cls is None else _create(cls, values)
+        members = {name: self._build_member(name, node, f"{label}.{name}") for name, node in attributes.items()}
+        self._enclosing.pop()
+        _set_attributes(error, members if own_class else members | vars(remote))
+        self._messages.append((error, remote.message))
+        return error
+
+    def _replace_class(self, paths: list[str], type_name: str) -> Any:
+        """Return the replacement for a missing class, or None if ``RemoteError`` already has all its loaded bases."""
+        bases = tuple(cls for cls in map(find_error_class, paths[1:]) if cls and not issubclass(RemoteError, cls))
+        if not self._enclosing:
+            _MISSING_CLASSES.warn(
+                paths[0],
+                "Step %s raised %s, a class that is created at run time or whose module is not imported. An `except` "
+                "clause for that class cannot match the stored error. Catch %s instead, or handle the error inside "
+                "the step.",
+                self._record.name,
+                type_name,
+                (*bases, RemoteError)[0].__name__,
+            )
+        return remote_class(paths[0], bases) if bases else None
+
+    def _build_member(self, name: int | str, node: Any, label: str) -> Any:
+        if node != PACKED:
+            return self._build(node, label)
+        try:
+            return unpack_member(self._codec, self._record.raises, name)
+        except InvalidRequest:
+            return _unreadable(label)
+
+    def _build(self, node: Any, label: str) -> Any:
+        """Return the value of a node. ``label`` names it in the error that a placeholder raises."""
+        match node:
+            case ["error", paths, message, args, attributes]:
+                return self._build_error(paths, RemoteError(paths[0].replace(":", "."), message, ""), args, attributes)
+            case ["enclosing", depth]:
+                return self._enclosing[depth]
+            case ["value", content_type, data]:
+                try:
+                    return decode(self._codec, content_type, b64decode(data))
+                except InvalidRequest:
+                    return _unreadable(label)
+            case ["named", path, items]:
+                cls, values = find_class(path), self._build(["tuple", items], label)
+                return tuple.__new__(cls, values) if len(getattr(cls, "_fields", ())) == len(values) > 0 else values
+            case ["dict", pairs]:
+                return dict(self._build(["tuple", pair], label) for pair in pairs)
+            case ["str", path, text, attributes]:
+                if (cls := find_class(path)) is not None:
+                    text = str.__new__(cls, text)
+                    vars(text).update(self._build(attributes, label))
+                return text
+            case ["headers", entries, is_mapping]:
+                return (Headers if is_mapping else MessageHeaders)(self._build(entries, label))
+            case ["some headers", entries]:
+                return SomeHeaders(label, entries)
+            case ["text", text, shown, attributes]:
+                stored = {name: self._build(item, f"{label}.{name}") for name, item in attributes.items()}
+                return NotStored(label, text, shown, stored)
+            case [tag, items]:
+                return _COLLECTIONS_BY_NAME[tag]([self._build(item, f"{label}[...]") for item in items])
+            case list():
+                return _unreadable(label)
+        return node
+
+
+def _unreadable(label: str) -> NotStored:
+    """Return the placeholder for a value whose class has changed or is not imported."""
+    return NotStored(label, f"<{label}>")
+
+
+def _create(cls: type[BaseException], args: list[Any]) -> BaseException:
+    if not issubclass(cls, OSError) or cls is BlockingIOError:
+        return create_error(cls, args)
+    # `OSError` would take the arguments for `errno` and file names, which they are not in many subclasses.
+    error = create_error(cls, [])
+    object.__setattr__(error, "args", args)
+    return error
+
+
+def _set_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
+    read_only = {}
+    for name, value in attributes.items():
+        try:
+            object.__setattr__(error, name, value)  # The class may be frozen.
+        except AttributeError:
+            if getattr(error, name, None) != value:
+                read_only[name] = value
+    if read_only:
+        override(error, read_only)
+
+
+def _can_print(error: BaseException) -> bool:
+    try:
+        str(error)
+        repr(error)
+    except Exception:  # noqa: BLE001  # These methods are the user's code, and may need a value that was not stored.
+        return False
+    return True

@@ -1,0 +1,104 @@
+"""The objects and classes that replace those parts of a step's error that cannot be rebuilt."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from types import new_class
+from typing import Any, Final
+
+from tq.app.durable.serialization import NotStored
+from tq.app.serialization.roundtrip import ErrorStandIn
+from tq.errors import RemoteError
+
+CLASSES_MAX: Final = 1_024
+_MESSAGE: Final = "_tq_message"
+
+
+class Headers(dict[str, Any]):
+    """HTTP headers, whose names are case-insensitive."""
+
+    def __getitem__(self, name: str) -> Any:
+        return super().__getitem__(self._spelling_of(name))
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(self._spelling_of(name))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return super().get(self._spelling_of(name), default)
+
+    def _spelling_of(self, name: Any) -> Any:
+        return next((key for key in self if key.lower() == str(name).lower()), name)
+
+
+class MessageHeaders(Headers):
+    """The headers of urllib's ``HTTPError``, which returns None for an absent header."""
+
+    def __missing__(self, name: str) -> None:
+        return None
+
+
+class SomeHeaders(NotStored):
+    """The stored headers of an HTTP response. Looking up another header raises, because it may have been present."""
+
+    def __init__(self, label: str, values: dict[str, str | None]) -> None:
+        super().__init__(label, str({name: value for name, value in values.items() if value is not None}))
+        self._values = values
+
+    def get(self, name: str, default: Any = None) -> Any:
+        if name.lower() not in self._values:
+            self._reject_part(f"[{name!r}]")
+        value = self._values[name.lower()]
+        return default if value is None else value
+
+    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # The base class's method always raises.
+        return self.get(name) is not None
+
+    def __getitem__(self, name: str) -> Any:  # type: ignore[override]  # The base class's method always raises.
+        if name not in self:
+            raise KeyError(name)
+        return self.get(name)
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def remote_class(class_path: str, bases: tuple[type, ...]) -> Any:
+    """Return a subclass of ``RemoteError`` and ``bases`` that is named like the missing class at ``class_path``."""
+    module, _colon, qualname = class_path.partition(":")
+    members = {
+        "__str__": lambda error: error.message,
+        "__repr__": BaseException.__repr__,
+        # A base class may have read-only properties with the names of `RemoteError`'s attributes.
+        **dict.fromkeys(("type", "message", "traceback")),
+    }
+    # `RemoteError` comes last, so that a built-in base such as `OSError` allocates the instances.
+    members |= {name: vars(RemoteError)[name] for name in ("__reduce__", "__eq__", "__hash__")}
+    return _create_class(module, qualname, (*bases, RemoteError), members)
+
+
+def override(error: BaseException, attributes: dict[str, Any], message: str | None = None) -> None:
+    """Move an error to a subclass in which read-only attributes have these values, and ``str`` returns ``message``."""
+    if message is not None:
+        attributes = {**attributes, _MESSAGE: message}
+    vars(object)["__class__"].__set__(error, _overriding_class(type(error), tuple(attributes)))
+    vars(error).update(attributes)
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _overriding_class(cls: Any, names: tuple[str, ...]) -> type:
+    """Return a subclass that equals ``cls``, so that a lookup such as ``HANDLERS[type(error)]`` still works."""
+    members: dict[str, Any] = dict.fromkeys(names)  # These hide the descriptors of `cls`.
+    if _MESSAGE in names:
+        members["__str__"] = lambda error: vars(error)[_MESSAGE]
+        members["__repr__"] = lambda error: f"{cls.__name__}({vars(error)[_MESSAGE]!r})"
+    equality = {"__eq__": lambda this, other: other is this or cls == other, "__hash__": lambda _this: hash(cls)}
+    metaclass = type("StandInType", (type(cls),), equality)
+    return _create_class(cls.__module__, cls.__qualname__, (cls,), members, metaclass=metaclass)
+
+
+def _create_class(module: str, qualname: str, bases: tuple[type, ...], members: dict[str, Any], **options: Any) -> type:
+    members |= {"__module__": module, "__qualname__": qualname, "__slots__": ()}
+    return new_class(class_name(qualname), (*bases, ErrorStandIn), options, lambda body: body.update(members))
+
+
+def class_name(class_path: str) -> str:
+    return re.split("[:.]", class_path)[-1]
