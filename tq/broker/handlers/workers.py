@@ -34,7 +34,7 @@ from tq.broker.leader.leases import WorkerSession, session_lost_error
 from tq.broker.replica.replica import Replica
 from tq.config import LeasesSection
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, TqError
-from tq.model import cbor
+from tq.model import cbor, cleanup_rows
 from tq.model.declared_options import KEY_MARK
 from tq.model.divergence import Divergence
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT, Feature
@@ -385,6 +385,11 @@ class WorkerHandlers:
             items = [
                 [*fields, undo and restrict_undo(self._replica.txn, requester, undo), progress]
                 for *fields, undo, progress in items
+            ]
+        if patterns := requester.principal.queues.patterns:
+            items = [
+                [id, fence, number, cleanup_rows.restrict(row, patterns), *rest]
+                for id, fence, number, row, *rest in items
             ]
         size = sum([len(record) for _id, _fence, _number, record, _undo, _progress in items]) + sum(map(len, undos))
         check_batch_bytes("items", size, "step records")

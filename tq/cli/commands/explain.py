@@ -16,7 +16,7 @@ from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.divergence import Cause
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.views import AttemptError
-from tq.observability.task_advice import suggest_fixes
+from tq.observability.task_advice import suggest_fixes, suggest_for_cleanup
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
@@ -43,6 +43,7 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
         facts: ExplainFacts = render.to_json(explanation.facts)
         causes, subject = explanation.causes, render.to_json(find_subject(explanation).facts)
         next_steps = suggest_next_steps(subject, _fetch_workers(client, subject))
+        next_steps += [f"{item.text}: `{item.command}`" for item in suggest_for_cleanup(facts)]
     if common.output is not Format.TABLE:
         links = [{"id": cause.facts["id"], "type": cause.facts["type"], "why": cause.why} for cause in causes]
         document = {"why": explanation.why, "next": next_steps, "facts": facts, "causes": links}
@@ -106,6 +107,8 @@ def build_timeline(facts: ExplainFacts) -> list[tuple[float, str]]:
     for row in facts.get("history", []):
         if row["ended_at"] is not None:
             timeline.append((row["ended_at"], _describe_attempt(row)))
+    if "cleanup_started_at" in facts:
+        timeline.append((facts["cleanup_started_at"], "cleanup started"))
     if facts.get("state") == "running" and (started_at := facts.get("started_at")) is not None:
         timeline.append((started_at, f"attempt {facts['attempt']} started on {facts['worker']}"))
     elif (ended_at := facts.get("ended_at")) is not None and facts.get("state") != "completed":
@@ -159,6 +162,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
                 f"complete the promise with `tq complete {promise_id} JSON`. To see its details, run `tq explain "
                 f"{promise_id}`"
             ]
+        case "waiting" if facts.get("reason") == "cleanup":
+            return [*trace, f"the task finishes when its cleanup ends. Wait for that with `tq status {id} --watch`"]
         case "waiting" if facts.get("reason") == "asleep":
             return [
                 f"the task resumes automatically and uses no worker while it sleeps. To cancel it, run `tq cancel {id}`"
