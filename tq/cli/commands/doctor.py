@@ -18,6 +18,7 @@ from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, con
 from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, format_headline
 from tq.cli.commands.config import check_broker_files
 from tq.cli.console import print_message, sanitize
+from tq.cli.crash_check import check_crashes
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.provisioning.file_owner import as_owner
@@ -215,6 +216,8 @@ def _check_cluster(
         yield _build_finding(None, subject, text, is_problem=is_problem, state_otherwise="note")
     if any(problem.code == "no_worker" for problem in problems):
         yield from _check_declared_queues(client)
+    for text in check_crashes(client):
+        yield _build_finding(None, "crashes", text, state_otherwise="note")
     yield from _check_retention(client, status)
     yield from _check_schedules(client)
     yield from _check_limits(client)
