@@ -17,6 +17,7 @@ from tq.client.name_hints import SUBMIT_HINTS, check_names
 from tq.client.operations.base import BaseOperations
 from tq.client.parent_task import with_parent
 from tq.client.specs import TaskFields, TaskSpec, encode
+from tq.client.unknown_outcome import is_outcome_unknown
 from tq.client.validation import check_list
 from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
 from tq.protocol import messages as m
@@ -24,7 +25,7 @@ from tq.protocol.addresses import Address
 from tq.system import Clock, Random
 
 BATCHES_IN_FLIGHT_MAX = 4  # The pipelining depth of one `submit_many` call.
-REJECTED_OUTCOMES = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done"})
+FAILED_OUTCOMES = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done", "unknown"})
 
 
 class SubmitOperations(BaseOperations):
@@ -64,7 +65,7 @@ class SubmitOperations(BaseOperations):
             Conflict: The ID or idempotency key belongs to a task with different content.
             QueueFull: The queue has reached its ``max_length``.
             Unsupported: The cluster does not support one of the options.
-            Backpressure: The broker is overloaded and did not accept the task.
+            Backpressure: The broker is overloaded. The task was not accepted, unless ``detail["sent"]`` is set.
             BrokerUnavailable: The request timed out, and the task may or may not have been stored. Set ``id`` or
                 ``idempotency_key`` to make the call safe to repeat.
 
@@ -244,7 +245,7 @@ class SubmitOperations(BaseOperations):
         except TqError as error:
             # Other batches may have been accepted, so report the error per task instead of raising. The caller needs
             # the IDs.
-            outcome = "unknown" if isinstance(error, BrokerUnavailable) else "not_done"
+            outcome = "unknown" if isinstance(error, BrokerUnavailable) or is_outcome_unknown(error) else "not_done"
             items = [Submitted(task_id, outcome, None, error) for task_id in batch_ids]
         results.update(zip(positions, items, strict=True))
 
@@ -262,8 +263,11 @@ def decode_submit_reply(reply: Any, ids: list[bytes]) -> list[Submitted]:
 
 def raise_if_rejected(items: list[Submitted]) -> None:
     """Raise ``BatchRefused`` if any item of an atomic batch was rejected."""
-    if any(item.outcome in REJECTED_OUTCOMES for item in items):
+    if any(item.outcome in FAILED_OUTCOMES for item in items):
         cause = items[find_rejection_cause(items)]
+        if cause.error is not None and is_outcome_unknown(cause.error):
+            detail = {"sent": True, "ids": [item.id for item in items]}
+            raise BatchRefused(f"the batch may have been submitted: {cause.error.message}", items=items, detail=detail)
         reason_suffix = "" if cause.error is None else f": {cause.error.message}"
         raise BatchRefused(
             f"the batch was rejected, so none of its tasks was submitted. Item {cause.id} has the outcome "
@@ -282,6 +286,8 @@ def find_rejection_cause(items: Sequence[Submitted]) -> int:
 
     failed = [position for position, item in enumerate(items) if item.error is not None]
     rejected = [position for position in failed if items[position].outcome != "not_done"]
+    # After a resend, such items have the outcome `unknown`.
+    rejected = [position for position in rejected if not isinstance(items[position].error, NotDone)]
     causes = [position for position in rejected if not legacy_text.is_rejected_for_parent(str(items[position].error))]
     return [*causes, *rejected, *failed][0]
 
