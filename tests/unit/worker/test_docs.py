@@ -10,6 +10,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+import sqlalchemy.dialects.sqlite
+import sqlalchemy.orm  # noqa: F401 - it must be imported before `folder` replaces `sys.modules`
 
 from tests.unit.worker.jobs import create_context
 from tq.model.enums import COMPLETE
@@ -49,7 +51,7 @@ def test_each_module_can_be_loaded_by_a_worker(name: str, folder: Path) -> None:
 
 
 def test_all_example_modules_are_found() -> None:
-    assert set(MODULES) == {"reports", "imports", "shop", "traced", "raw", "checkouts", "stories"}
+    assert set(MODULES) == {"reports", "imports", "shop", "traced", "raw", "sessions", "checkouts", "stories"}
 
 
 def test_basic_tasks_return_their_results(folder: Path) -> None:
@@ -81,6 +83,17 @@ def test_import_resumes_from_its_checkpoint(folder: Path, monkeypatch: pytest.Mo
     with inline(module.app):
         module.import_rows.submit(rows).result()
     assert written == rows[:1_001] + rows[1_000:]
+
+
+def test_failed_attempt_leaves_nothing_in_the_scoped_session(folder: Path) -> None:
+    loaded(folder, "sessions")
+    module = sys.modules["sessions"]
+    with closing(sqlite3.connect("shop.db")) as db, inline(module.app):
+        db.execute("create table orders (number)")
+        module.add_order.submit("invalid")
+        module.add_order.submit("7")
+        assert db.execute("select * from orders").fetchall() == [("7",)]
+    module.Session.get_bind().dispose()
 
 
 def test_database_is_injected_and_closed(folder: Path) -> None:
