@@ -2,9 +2,36 @@
 
 from __future__ import annotations
 
+import logging
 import warnings
+from typing import Final
 
 from tq.client.specs import Debounce, Retry, TaskSpec
+from tq.client.validation import absolute_ms
+from tq.system import Clock
+
+LOGGER: Final = "tq.client.options"
+REPORTED_TYPES_MAX: Final = 1_000
+NEVER_DUE_MESSAGE: Final = "tq: task %s: `%s` %s. This limit includes the time until the task is due."
+
+
+class StartCheck:
+    """Warns, once for each task type, about a submission whose time limit ends before the task may start.
+
+    It logs instead of issuing a ``RuntimeWarning``, which would make the submission fail under ``-W error``.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._reported: set[str] = set()
+
+    def check(self, spec: TaskSpec) -> None:
+        """Check a task whose options are valid."""
+        if spec.promise or spec.type in self._reported or len(self._reported) >= REPORTED_TYPES_MAX:
+            return
+        if (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
+            self._reported.add(spec.type)  # This comes first, because a log handler may submit a task.
+            logging.getLogger(LOGGER).warning(NEVER_DUE_MESSAGE, spec.type, *conflict)
 
 
 def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:
@@ -14,17 +41,26 @@ def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:
         warnings.warn(f"task {spec.type}: `{conflict[0]}` {conflict[1]}", RuntimeWarning, stacklevel=stacklevel)
 
 
-def find_blocking_option(spec: TaskSpec) -> tuple[str, str] | None:
-    """Return ``(option, explanation)`` if a time limit ends before the task may start, otherwise None."""
+def find_blocking_option(spec: TaskSpec, now_ms: int | None = None) -> tuple[str, str] | None:
+    """Return ``(option, explanation)`` if a time limit ends before the task may start, otherwise None.
+
+    ``not_before`` is checked only with ``now_ms``, the time of the submission.
+    """
     waits = [("delay", spec.delay)]
     if isinstance(spec.unique, Debounce):
         at_most = spec.unique.at_most
         waits.append(("debounce", spec.unique.seconds if at_most is None else min(spec.unique.seconds, at_most)))
+    # With dependencies, the expiry starts at a time that is not known yet.
+    if now_ms is not None and spec.not_before is not None and not spec.depends_on:
+        waits.append(("`not_before` delay", (absolute_ms("not_before", spec.not_before) - now_ms) / 1000))
     for wait_name, seconds in waits:
         for limit_name in ("deadline", "expires_in"):
             limit = getattr(spec, limit_name)
             if seconds and limit is not None and limit <= seconds:
-                return limit_name, f"must be longer than the {wait_name} of {seconds:g} s, or the task can never start"
+                return (
+                    limit_name,
+                    f"must be longer than the {wait_name} of {seconds:.10g} s, or the task can never start",
+                )
     return None
 
 

@@ -15,6 +15,7 @@ from tq.client.middleware import MiddlewareChain
 from tq.client.models import Submitted
 from tq.client.name_hints import SUBMIT_HINTS, check_names
 from tq.client.operations.base import BaseOperations
+from tq.client.option_conflicts import StartCheck
 from tq.client.parent_task import with_parent
 from tq.client.specs import TaskFields, TaskSpec, encode
 from tq.client.unknown_outcome import is_outcome_unknown
@@ -38,6 +39,7 @@ class SubmitOperations(BaseOperations):
         self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: MiddlewareChain | None = None
     ) -> None:
         super().__init__(core, clock, random, timeout_ms)
+        self._start_check = StartCheck(clock)
         # Keep the middleware only if it acts on submissions, so that other clients skip it entirely.
         self._middleware = chain if chain is not None and chain.has_submit_hooks else None
 
@@ -97,6 +99,8 @@ class SubmitOperations(BaseOperations):
         raw = encode(spec, task_id)
         if len(raw) > limits.SPEC_BYTES_MAX:
             raise _too_large_error(spec)
+        if spec.expires_in is not None or spec.deadline is not None:
+            self._start_check.check(spec)
         if spec.limits:
             yield from self._offer_limits([spec])
         reply = yield SendRequest(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
@@ -185,6 +189,8 @@ class SubmitOperations(BaseOperations):
                 raw = encode(task, task_id)
                 if len(raw) > limits.SPEC_BYTES_MAX:
                     raise _too_large_error(task)
+                if task.expires_in is not None or task.deadline is not None:
+                    self._start_check.check(task)
             except InvalidRequest as error:
                 raw = b""
                 rejections[len(ids)] = Submitted(task_id, "invalid", None, error)
