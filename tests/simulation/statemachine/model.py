@@ -25,6 +25,7 @@ import cbor2
 from tests.simulation.statemachine import model_records
 from tests.simulation.statemachine.model_batches import Batches
 from tests.simulation.statemachine.model_choices import Choices
+from tests.simulation.statemachine.model_cleanup import Cleanup, Cleanups
 from tests.simulation.statemachine.model_continue import continue_as_new
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
@@ -60,6 +61,7 @@ from tq.errors import (
     PermissionDenied,
     QueueFull,
     SessionLost,
+    StaleFence,
     TqError,
     Unsupported,
 )
@@ -73,7 +75,7 @@ from tq.statemachine.decode import decode
 RETRY, PURGE, CANCEL = range(3)  # Bulk operation kinds
 CANCEL_SCAN_FACTOR = 8  # Tasks scanned for each task cancelled
 QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # Accepted, but neither running nor finished
-SUSPENDED = ("asleep", "diverged")  # The reasons of waiting tasks that have already run
+SUSPENDED = ("asleep", "diverged", "cleanup")  # The reasons of waiting tasks that have already run
 REJECTIONS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
 QUEUE_DEFAULT_OPTIONS = {
     5: "timeout_ms",
@@ -163,6 +165,9 @@ class Task:
     references: dict[bytes, Reference] = field(default_factory=dict)  # The items that its step records name
     outlived_ids: set[bytes] = field(default_factory=set)  # Items that a finished run did not hand over
     cancelled_children: list[bytes] = field(default_factory=list)
+    awaited_children: list[tuple[bytes, list[str]]] = field(default_factory=list)  # With the permitted queues
+    cleanup: Cleanup | None = None  # Set from the start of its cleanup until a retry
+    borrows_key: bool = False  # A task that waits for this compensation holds its order key.
     own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
     first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
     limits: TaskLimits | None = None  # Set once the task or one of its steps has used named limits
@@ -279,6 +284,7 @@ class Model:
         self.fairness = Fairness(self)
         self.waits = Waits(self)
         self.undos = Undos(self)
+        self.cleanups = Cleanups(self)
         self.suspects = Suspects(self)
         self.pauses = Pauses(self)
         self.signals = Signals(self)
@@ -322,6 +328,8 @@ class Model:
             case c.RunAgain():
                 return run_again(self, command)
             case c.SubmitChildren():
+                if command.parent in self.tasks and self.tasks[command.parent].cleanup:
+                    return StaleFence("")
                 return self.references.on_children(command, self.submit_scoped(command))
             case c.SignalFromTask():
                 return self.references.on_signal(command, self.signals.send(command))
@@ -470,9 +478,9 @@ class Model:
 
     # ---- submit ------------------------------------------------------------------------------------
 
-    def submit(self, command: c.Submit, *, fills: bool = True) -> list[Any]:
+    def submit(self, command: c.Submit, *, fills: bool = True, may_overfill: bool = False) -> list[Any]:
         before = self.snapshot()
-        items = self.validate_batch(command.specs, fills=fills)
+        items = self.validate_batch(command.specs, fills=fills, may_overfill=may_overfill)
         if command.atomic and any(_outcome(item) in REJECTIONS for item in items):
             self.restore(before)
             return self.reject_batch(items)
@@ -504,11 +512,13 @@ class Model:
         vars(self.fairness).update(parts[1], model=self)
         self.replaced.clear()
 
-    def validate_batch(self, specs: list[bytes], groups: Any = None, *, fills: bool = True) -> list[Any]:
+    def validate_batch(
+        self, specs: list[bytes], groups: Any = None, *, fills: bool = True, may_overfill: bool = False
+    ) -> list[Any]:
         read = [_parse_or_reject(raw) for raw in specs]
 
         def one(place: int, spec: Spec | None, refused: bool) -> Any:
-            return read[place] if spec is None else self._submit_one(spec, specs[place], refused, fills)
+            return read[place] if spec is None else self._submit_one(spec, specs[place], refused, fills, may_overfill)
 
         return self.edges.submit([spec if isinstance(spec, Spec) else None for spec in read], one, groups)
 
@@ -542,7 +552,7 @@ class Model:
         read = _parse_or_reject(raw)
         return read if isinstance(read, Spec) else None
 
-    def _submit_one(self, spec: Spec, raw: bytes, refused: bool, fills: bool) -> Any:
+    def _submit_one(self, spec: Spec, raw: bytes, refused: bool, fills: bool, may_overfill: bool) -> Any:
         if spec.id in self.groups.groups:
             return [SubmitOutcome.CONFLICT, self.groups.groups[spec.id].state, spec.id, Conflict("")]
         existing = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
@@ -564,7 +574,8 @@ class Model:
         if self.edges.has_unknown_parent(spec) or self.inputs.has_missing_input(spec):
             return [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
         submitted, spec = spec, self.manifests.fill(spec) if fills else spec
-        if self.length(spec.queue) >= self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX):
+        max_length = self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX)
+        if self.length(spec.queue) >= max_length and not may_overfill:
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
         item = self.create(spec, raw if spec == submitted else encode(spec))
         self.tasks[spec.id].unfilled = None if spec == submitted else submitted
@@ -594,6 +605,7 @@ class Model:
             if task.spec.unique is not None
             and task.spec.unique_ms is None
             and task.spec.unique[0] == key
+            and task.reason != "cleanup"
             and (task.state in QUEUED_STATES or (task.state is State.RUNNING and task.spec.unique[1] != UNIQUE_PENDING))
         ]
 
@@ -672,7 +684,12 @@ class Model:
         *,
         was_interrupted: bool = False,
         has_crashed: bool = False,
+        grace: int = limits.CANCEL_GRACE_MS_DEFAULT,
     ) -> None:
+        if self.cleanups.is_needed(task, state, reason):
+            self.cleanups.start(task, Cleanup(state, reason, was_interrupted or has_crashed, grace))
+            return
+        task.borrows_key = False
         task.state, task.reason, task.ended = state, reason, self.time
         task.checkpoint = task.order_position = task.pause = None
         self.key_limits.release_debounce_key(task)
@@ -926,6 +943,7 @@ class Model:
         task.pause = None
         task.is_durable |= model_records.is_durable(row)
         self.signals.on_step(task, row)
+        self.cleanups.on_step(task, row)
         self.references.on_step(task, row)
         if undo is not None:
             task.undos[number] = parse(undo)
@@ -1065,15 +1083,17 @@ class Model:
         task = self.tasks.get(id)
         if task is None:
             return [None, self._not_found(id)]
+        if task.reason == "cleanup":
+            return [State.RUNNING, None]
         if task.state in QUEUED_STATES:
             self.waits.cancel_children(task, grace)
-            self.to_final(task, State.CANCELLED)
+            self.to_final(task, State.CANCELLED, grace=grace)
         elif task.state is State.RUNNING:
             task.cancelling = True
             task.grace = min(self.time + grace, task.grace or self.time + grace)
         else:
             self.undos.start_early(task)
-        return [task.state, None]
+        return [State.RUNNING if task.reason == "cleanup" else task.state, None]
 
     def _not_found(self, id: bytes) -> TqError:
         return NotFound("", detail={"purged": id in self.tombstones})
@@ -1248,7 +1268,7 @@ class Model:
     def restart_task(self, task: Task, delay: int | None, alone: bool = False) -> None:
         task.attempt = task.crashes = task.snoozes = 0
         self.key_limits.replaced.pop(task.spec.id, None)
-        task.reason = task.ended = task.kept_until = task.undo_at = None
+        task.reason = task.ended = task.kept_until = task.undo_at = task.cleanup = None
         task.is_held = task.is_counted = False
         task.is_retention_skipped, task.recount_at = False, None
         if task.spec.promise:

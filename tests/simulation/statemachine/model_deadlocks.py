@@ -17,14 +17,33 @@ def would_deadlock(model: Model, task: Task, ids: list[bytes]) -> bool:
     while new := {id for id in new - seen if (item := model.edges.item(id)) and item.state not in FINAL_STATES}:
         seen |= new
         new = {blocker for id in new for blocker in _blockers(model, id)}
-    return task.spec.id in seen
+    return not seen.isdisjoint(find_waiters(model, task, is_certain=True))
+
+
+def find_waiters(model: Model, task: Task, *, is_certain: bool = False) -> set[bytes]:
+    """Return the task and the items that wait for it. A parent's wait is certain only once its cleanup has started."""
+    awaited = {
+        id: _awaited(model, id)
+        for id, item in (model.tasks | model.groups.groups).items()
+        if item.state not in FINAL_STATES
+    }
+    for id in awaited.keys() & model.tasks.keys():
+        if model.tasks[id].cleanup or not is_certain:
+            awaited[id] |= model.cleanups.children_of(model.tasks[id])
+    waiters = {task.id}
+    while new := {id for id in awaited if id not in waiters and awaited[id] & waiters}:
+        waiters |= new
+    return waiters
 
 
 def _blockers(model: Model, id: bytes) -> set[bytes]:
     """Return the items that must finish before this task or group can."""
+    holder = model.key_limits.order_key_holder(model.tasks[id]) if id in model.tasks else None
+    return _awaited(model, id) | (set() if holder is None else {holder.id})
+
+
+def _awaited(model: Model, id: bytes) -> set[bytes]:
     if id in model.groups.groups:
         return {member.id for member in model.groups.groups[id].rows}
     task = model.tasks[id]
-    blockers = task.wake_ids | {parent for parent, _ in task.unresolved_edges} if task.state is State.WAITING else set()
-    holder = model.key_limits.order_key_holder(task)
-    return blockers if holder is None else blockers | {holder.spec.id}
+    return task.wake_ids | {parent for parent, _ in task.unresolved_edges} if task.state is State.WAITING else set()

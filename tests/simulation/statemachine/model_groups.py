@@ -223,7 +223,9 @@ class Groups:
 
     def run_work(self, verb: str, id: bytes, ids: list[bytes], argument: Any) -> None:
         model = self.model
-        if verb == "undo":
+        if verb == "undo" and model.tasks[id].reason == "cleanup":
+            model.cleanups.advance(model.tasks[id])
+        elif verb == "undo":
             model.undos.submit_pending(id)
         for member in ids:
             task = model.tasks.get(member)

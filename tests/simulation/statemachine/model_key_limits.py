@@ -47,6 +47,7 @@ class KeyLimits:
             for other in self.model.tasks.values()
             if (other.spec.order_key, other.spec.queue) == (task.spec.order_key, task.spec.queue)
             and other.order_position is not None
+            and other.borrows_key == task.borrows_key
         ]
         return min(queued, key=lambda other: other.order_position, default=None)
 

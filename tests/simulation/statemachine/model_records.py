@@ -31,7 +31,19 @@ def referenced_ids(row: bytes) -> list[bytes]:
 def is_handed_over(row: bytes, id: bytes) -> bool:
     """Return whether the record passes this ID to the next run."""
     fields = _fields(row)
-    return fields[:1] == [PASSED] and any(blake2b(id, digest_size=8).digest() in hashes for hashes in fields[5:])
+    return fields[:1] == [PASSED] and any(
+        blake2b(id, digest_size=8).digest() in hashes for hashes in fields[5:] if not isinstance(hashes, str)
+    )
+
+
+def asks_for_cleanup(row: bytes) -> bool:
+    return _fields(row) == [FIRST_DURABLE, b"", "", 0, {"cleanup": True}]
+
+
+def awaited_children(row: bytes) -> list[list[Any]]:
+    """Return the children that the record lists for the cleanup, and the patterns of their permitted queues."""
+    fields = _fields(row)
+    return fields[6:8] if fields[:6] == [PASSED, b"", "", 0, [], "children"] else [[], []]
 
 
 def value_write(row: bytes) -> list[Any] | None:

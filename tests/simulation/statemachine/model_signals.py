@@ -115,4 +115,4 @@ def _can_start(spec: Spec) -> bool:
 
 
 def _can_receive(task: Task) -> bool:
-    return task.state not in FINAL_STATES and not task.spec.promise
+    return task.state not in FINAL_STATES and not task.spec.promise and task.reason != "cleanup"

@@ -31,7 +31,7 @@ class Undos:
         if not task.undos or task.is_undone:
             return
         wait = max(self.model.cluster_settings.lease_ms if was_interrupted else 0, task.held_until - self.model.time)
-        if not self._is_failure_final(task):
+        if not task.cleanup and not self._is_failure_final(task):
             own = task.options.undo_after_ms
             wait = max(wait, limits.DAY_MS if own is None else own)
         if wait:
@@ -65,10 +65,13 @@ class Undos:
 
     def submit_pending(self, id: bytes) -> None:
         model, task = self.model, self.model.tasks[id]
-        before = self.last(task)
-        for number in list(task.undos_left):
+        before, is_cleanup = self.last(task), task.reason == "cleanup"
+        for number in task.undos_left[: 1 if is_cleanup else None]:
             undo = task.undos[number]
-            outcome, _, existing_id, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]), fills=False)[0]
+            command = c.Submit([encode(self.spec(undo, id, before))])
+            outcome, _, existing_id, _ = model.submit(command, fills=False, may_overfill=is_cleanup)[0]
+            if is_cleanup and outcome == SubmitOutcome.CREATED:
+                model.cleanups.on_compensation(task, model.tasks[existing_id])
             if outcome == SubmitOutcome.QUEUE_FULL:
                 assert task.ended is not None
                 task.undo_at = model.time + min(max((model.time - task.ended) // 10, 1_000), 60_000)

@@ -62,6 +62,9 @@ class Waits:
 
     def wake(self, task: Task) -> None:
         """Make a suspended task pending, at the queue position of its last grant."""
+        if task.reason == "cleanup":
+            self.model.cleanups.continue_later(task)
+            return
         if waits_for_step(task):
             self.model.named_limits.drop_request(task)
             return
@@ -92,7 +95,7 @@ class Waits:
             if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
                 return
         if owner in model.tasks:
-            if model.tasks[owner].state not in FINAL_STATES:
+            if model.tasks[owner].state not in FINAL_STATES and model.tasks[owner].reason != "cleanup":
                 return
             if id not in model.tasks[owner].own_promises:
                 model.tasks[owner].cancelled_children.append(id)
@@ -126,7 +129,7 @@ class Waits:
         item = self.model.edges.item(id)
         if item is None or item.state in FINAL_STATES:
             return False
-        return item.grace is not None if id in self.model.tasks else item.cancelled
+        return item.grace is not None or item.reason == "cleanup" if id in self.model.tasks else item.cancelled
 
     # ---- promises ----------------------------------------------------------------------------------
 

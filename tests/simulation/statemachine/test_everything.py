@@ -13,6 +13,7 @@ import os
 import pytest
 
 from tests.simulation.statemachine import indexes
+from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
 from tests.simulation.statemachine.replica_pair import ReplicaPair
 from tq import limits
@@ -31,7 +32,8 @@ def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.Monk
         for name, value in SMALL.items():
             monkeypatch.setattr(limits, name, value)
     nodes = ReplicaPair()
-    generator = CommandGenerator(seed, nodes, is_durable=seed % 3 == 0, has_limits=seed % 8 >= 6)
+    kind = CleanupGenerator if seed % 5 in (1, 3) else CommandGenerator
+    generator = kind(seed, nodes, is_durable=seed % 3 == 0, has_limits=seed % 8 >= 6)
     for n in range(ENTRIES):
         generator.entry()
         if n % 25 == 24:

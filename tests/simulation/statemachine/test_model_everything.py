@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
 from tests.simulation.statemachine.model_formats import needed_format
@@ -66,12 +67,16 @@ class ModelledGenerator(CommandGenerator):
     outcomes = tuple(outcome for outcome in Outcome if outcome not in UNMODELLED_OUTCOMES)
 
 
-def run(seed: int) -> Nodes:
+class ModelledCleanupGenerator(ModelledGenerator, CleanupGenerator):
+    pass
+
+
+def run(seed: int, kind: type[CommandGenerator] = ModelledGenerator) -> Nodes:
     nodes = Nodes()
     with pytest.MonkeyPatch.context() as monkeypatch:
         for name, value in SMALL.items() if seed % 4 == 3 else ():
             monkeypatch.setattr(limits, name, value)
-        generator = ModelledGenerator(seed, nodes, is_durable=seed % 3 != 0, has_limits=seed % 8 >= 6)
+        generator = kind(seed, nodes, is_durable=seed % 3 != 0, has_limits=seed % 8 >= 6)
         for number in range(1, ENTRIES + 1):
             generator.entry()
             if number % DRAINED_EVERY == 0:
@@ -91,3 +96,8 @@ def test_every_command_matches_the_model_and_declares_its_format(first_seed: int
     if first_seed == 0:  # Other seeds may lack a rare command by chance.
         expected = [*[op.name for op in c.Op], *map(repr, ModelledGenerator.outcomes)]
         assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"
+
+
+@pytest.mark.parametrize("seed", range(64) if LONG else (1, 2, 14))
+def test_cleanup_matches_the_model(seed: int) -> None:
+    run(seed, ModelledCleanupGenerator)
