@@ -83,8 +83,9 @@ function setSelected(checkboxes, isSelected) {
 function localize(root) {
   for (const part of root.querySelectorAll("[data-clock]"))
     part.textContent = new Date(part.dataset.clock * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
+  const moment = new Intl.DateTimeFormat([], {dateStyle: "medium", timeStyle: "short", hourCycle: "h23"});
   for (const part of root.querySelectorAll("[data-moment]"))
-    part.textContent = new Date(part.dateTime).toLocaleString([], {dateStyle: "medium", timeStyle: "short", hourCycle: "h23"});
+    if (Date.parse(part.dateTime)) part.textContent = moment.format(new Date(part.dateTime));
   for (const part of root.querySelectorAll("time[datetime]")) part.title = new Date(part.dateTime).toLocaleString();
 }
 

@@ -19,9 +19,9 @@ from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gat
 from tq.web.ui import activity
 from tq.web.ui.health_summary import (
     OUTAGES,
+    arrange_problems,
     compute_metrics,
     describe_fault_tolerance,
-    select_top_problems,
     summarize_health,
 )
 from tq.web.ui.parameters import get_int_parameter, get_path_name, paginate
@@ -49,12 +49,12 @@ async def show_overview(page: PageRequest) -> Response:
     metrics = compute_metrics(overview)
     health = summarize_health(overview, metrics)
     changes = await _fetch_recent_changes(page)
-    top_problems = select_top_problems(overview.problems, PROBLEMS_SHOWN)
+    top_problems, other_problems = arrange_problems(overview.problems, PROBLEMS_SHOWN)
     return page.render(
         "overview.html",
         health=health,
         top_problems=top_problems,
-        other_problems=[problem for problem in overview.problems if problem not in top_problems],
+        other_problems=other_problems,
         metrics=metrics,
         activity=activity.build_activity(query, history),
         queues=_sort_by_wait(overview.queues),

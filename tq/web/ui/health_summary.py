@@ -81,6 +81,15 @@ def describe_fault_tolerance(failures: int) -> str:
     return f"Tolerates {pluralize(failures, 'node failure')}." if failures else "Cannot tolerate a node failure."
 
 
+def arrange_problems(problems: Sequence[Problem], limit: int) -> tuple[list[Problem], list[Problem]]:
+    """Return up to ``limit`` problems to show, and the remaining ones. Urgent problems precede all others."""
+    urgent = [problem for problem in problems if problem.urgency == "now"]
+    others = [problem for problem in problems if problem.urgency != "now"]
+    shown = select_top_problems(urgent, limit)
+    shown += select_top_problems(others, limit - len(shown))
+    return shown, [problem for problem in (*urgent, *others) if problem not in shown]
+
+
 def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem]:
     """Select up to ``limit`` problems, keeping their order.
 

@@ -373,8 +373,6 @@ def summarize_task(task: TaskInfo) -> str:
         error = AttemptError.decode(task.error)
         summary = f"{error.type.rpartition('.')[2]}: {error.message}"  # The module would displace the message.
         return summary if len(summary) <= SUMMARY_CHARS_MAX else summary[: SUMMARY_CHARS_MAX - 1] + "…"
-    if task.durable_status == "sleeping" and task.due_at:
-        return f"sleeping until {format_moment(task.due_at)}"
     if task.durable_status == "approval":
         return "waiting for approval"
     if task.state == "running" and task.worker:

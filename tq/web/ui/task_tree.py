@@ -34,6 +34,7 @@ class Node:
     state: str
     detail: str = ""
     id: str = ""
+    arguments: str = ""
     children: list[Node] = attrs.Factory(list)
     omitted_count: int = 0
 
@@ -80,7 +81,13 @@ async def _explain(client: AsyncClient, id: str) -> Explanation | None:
 
 def _node_of(explanation: Explanation) -> Node:
     facts = facts_of(explanation)
-    return Node(facts["type"] or "group", facts["state"], strip_state(facts["state"], explanation.why), facts["id"])
+    return Node(
+        facts["type"] or "group",
+        facts["state"],
+        strip_state(facts["state"], explanation.why),
+        facts["id"],
+        facts.get("arguments") or "",
+    )
 
 
 def _node_of_step(step: StepInfo) -> Node:

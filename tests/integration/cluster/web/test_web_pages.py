@@ -692,6 +692,19 @@ def test_page_refreshes_and_search_finds_a_task(page: Page, web: WebServer, queu
     page.wait_for_url(f"**/tasks/{id}")
 
 
+def test_scheduled_task_shows_its_due_date_and_can_be_run_now(page: Page, web: WebServer, queue: str) -> None:
+    with Client(web.brokers) as client:
+        id = client.submit("remind", queue=queue, delay=103 * 86_400).id
+        due_at = client.get(id).due_at
+    for path in (f"/tasks?state=scheduled&queue={queue}", f"/tasks/{id}"):
+        page.goto(path)
+        dates = page.locator("[data-moment]").evaluate_all("all => all.map(time => Date.parse(time.dateTime) / 1000)")
+        assert pytest.approx(due_at, abs=1) in dates
+    page.get_by_role("button", name="Cancel").click()
+    page.get_by_role("button", name="Retry").click()
+    page.wait_for_selector(".why .state.pending")
+
+
 def test_focused_row_keeps_the_focus_on_refresh(page: Page, web: WebServer, queue: str) -> None:
     for name in (queue, "above it"):
         web.request("PUT", f"/queues/~?name={quote(name)}", {"max_length": 9})

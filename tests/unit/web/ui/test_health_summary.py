@@ -12,7 +12,7 @@ from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS
 from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview
-from tq.web.ui.health_summary import compute_metrics, select_top_problems, summarize_health
+from tq.web.ui.health_summary import arrange_problems, compute_metrics, select_top_problems, summarize_health
 
 HOUR = 360
 QUIET = (0,) * HOUR
@@ -61,6 +61,14 @@ def test_summary_describes_the_worst_problem(change: dict[str, Any], mood: str, 
     assert summary.severity == mood
     assert re.search(text, summary.headline), summary
     assert re.search(more, summary.details), summary
+
+
+@pytest.mark.parametrize("urgent_count", [0, 1, 3, 5])
+def test_urgent_problems_precede_all_others(urgent_count: int) -> None:
+    urgent = [Problem("no_worker", "now", "", f"q{n}", count=1) for n in range(urgent_count)]
+    others = [Problem(code, "today", "", "bulk", count=20_000) for code in ("limited", "dead", "paused")]
+    expected = urgent + others
+    assert arrange_problems(others + urgent, 3) == (expected[:3], expected[3:])
 
 
 def test_top_problems_include_each_code() -> None:
