@@ -6,7 +6,6 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from tq import limits
-from tq.cli.commands.cluster import DIAGNOSTICS_TIMEOUT_S
 from tq.errors import PermissionDenied, TqError, Unsupported
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
@@ -15,6 +14,7 @@ if TYPE_CHECKING:
     from tq.client.sync_client import Client
 
 CRASHES_MIN: Final = 2  # Any lost machine causes one crash.
+LIST_TIMEOUT_S: Final = 3.0
 
 
 def check_crashes(client: Client) -> list[str]:
@@ -22,9 +22,7 @@ def check_crashes(client: Client) -> list[str]:
     counts: Counter[tuple[str, str]] = Counter()
     try:
         for state in ("running", "pending", "scheduled"):
-            page = client.list(
-                state=state, oldest_first=True, limit=limits.LIST_TASKS_MAX, timeout=DIAGNOSTICS_TIMEOUT_S
-            )
+            page = client.list(state=state, oldest_first=True, limit=limits.LIST_TASKS_MAX, timeout=LIST_TIMEOUT_S)
             counts.update((task.queue, task.type) for task in page.tasks if task.crashes >= CRASHES_MIN)
     except (PermissionDenied, Unsupported):
         return []
