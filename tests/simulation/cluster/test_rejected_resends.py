@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq import DiskFull
+from tq import App, BatchRefused, DiskFull, group
 from tq.broker.core.connection import Connection
 from tq.broker.leader.leadership import Leadership
 from tq.client import core
@@ -13,7 +13,7 @@ from tq.protocol.addresses import parse_one
 from tq.testing import Cluster, cluster
 
 
-def submit_and_lose_response(nodes: Cluster, patch: pytest.MonkeyPatch, *, is_forwarded: bool) -> DiskFull:
+def lose_next_response(nodes: Cluster, patch: pytest.MonkeyPatch, *, is_forwarded: bool) -> None:
     """Close the leader's end of the connection instead of responding, and fill its disk at that moment."""
     send, leader = Connection.send, nodes.elect()
     entry = next(node for node in nodes.nodes if (node != leader) == is_forwarded)
@@ -30,6 +30,10 @@ def submit_and_lose_response(nodes: Cluster, patch: pytest.MonkeyPatch, *, is_fo
             send(connection, message)
 
     patch.setattr(Connection, "send", lose_response)
+
+
+def submit_and_lose_response(nodes: Cluster, patch: pytest.MonkeyPatch, *, is_forwarded: bool) -> DiskFull:
+    lose_next_response(nodes, patch, is_forwarded=is_forwarded)
     with pytest.raises(DiskFull) as caught:
         nodes.new_client().submit("charge")
     return caught.value
@@ -48,3 +52,28 @@ def test_checker_detects_a_plain_rejection(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(core, "mark_error", lambda _request, error: error)
     with pytest.raises(AssertionError, match="invented"), cluster(3) as nodes:
         submit_and_lose_response(nodes, monkeypatch, is_forwarded=False)
+
+
+def test_split_batch_does_not_report_its_tasks_as_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App()
+    charge = app.task(name="charge")(lambda: None)
+    with cluster(1) as nodes:
+        nodes.use(app)
+        lose_next_response(nodes, monkeypatch, is_forwarded=False)
+        with pytest.raises(BatchRefused) as caught:
+            charge.submit_many([()] * 1_001)
+        ids = {task.id for task in nodes.client.list_all()}
+    assert caught.value.items[0].outcome == "unknown"
+    assert ids <= set(caught.value.detail["ids"])
+
+
+def test_first_part_of_a_large_workflow_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App()
+    charge = app.task(name="charge")(lambda: None)
+    with cluster(1) as nodes:
+        nodes.use(app)
+        lose_next_response(nodes, monkeypatch, is_forwarded=False)
+        with pytest.raises(DiskFull):
+            group([charge.task() for _ in range(1_001)]).submit()
+        nodes.advance(5)
+        assert {task.state for task in nodes.client.list_all()} == {"cancelled"}
