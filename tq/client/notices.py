@@ -6,6 +6,7 @@ import logging
 from typing import Final
 
 from tq.util.app_loading import LOADING_MODULE
+from tq.util.submission_log import get_submission_logger, warn_from_io_loop
 
 LOGGER: Final = "tq.client.waiting"
 UNREACHABLE_AFTER_MS: Final = 2_000
@@ -19,7 +20,7 @@ class Notices:
     """The warnings of one client."""
 
     def __init__(self) -> None:
-        self._log = logging.getLogger(LOGGER)
+        self._log = get_submission_logger(LOGGER)
         self._is_outage_reported = False
         self._examined_ms: int | None = None
 
@@ -33,7 +34,8 @@ class Notices:
     def on_unreachable(self, reason: str, waited_ms: int) -> None:
         if waited_ms >= UNREACHABLE_AFTER_MS and not self._is_outage_reported:
             self._is_outage_reported = True
-            self._log.warning(
+            warn_from_io_loop(
+                self._log,
                 "tq is still trying to reach a broker (%s). Check the address, and that the brokers are running. For "
                 "development, start one with `tq dev`.",
                 reason,
@@ -43,7 +45,7 @@ class Notices:
         """Warn once if a module waits for a task while it is being loaded."""
         if (module := LOADING_MODULE.get()) is not None:
             LOADING_MODULE.set(None)
-            logging.getLogger("tq.client").warning(
+            get_submission_logger("tq.client").warning(
                 "Module %s waits for a task while it is being imported, and a worker runs no task until its import has "
                 'finished. Put that code under `if __name__ == "__main__":`.',
                 module,

@@ -19,6 +19,7 @@ from tq.protocol.addresses import Address, format_address, is_secure, parse, par
 from tq.protocol.cluster_pin import ClusterPin
 from tq.util import user_files
 from tq.util.redact import find_key_id
+from tq.util.submission_log import warn_from_io_loop
 
 if TYPE_CHECKING:
     from tq.net.tls import ClientTls
@@ -122,7 +123,8 @@ def get_pin(pins: Pins, addresses: Iterable[Address]) -> ClusterPin:
 
 def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
     """Warn that the configured broker addresses now lead to a different cluster than they did at first."""
-    logging.getLogger("tq.client").warning(
+    warn_from_io_loop(
+        logging.getLogger("tq.client"),
         "Switched to cluster %s at %s, because no node of cluster %s can be reached. This is expected after "
         "`tq restore` or a restart of `tq dev`. Otherwise, check the broker addresses and restart this program.",
         new.hex(),

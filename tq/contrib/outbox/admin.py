@@ -15,6 +15,7 @@ from tq.contrib.outbox.database import Backlog, Database, measure_backlog, use_d
 from tq.contrib.outbox.destinations import split_type
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import Relay, log
+from tq.contrib.outbox.relay_lease import LEASE_MS
 from tq.contrib.outbox.rows import escape_unprintable
 from tq.errors import ConfigError, NotFound
 from tq.observability import log_setup
@@ -62,6 +63,11 @@ class OutboxStatus:
         # rejected rows.
         lines = [f"{Backlog(self.waiting, self.oldest)}, {self.refused:,} rejected{relay_note}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
+        if self.relay is None and self.oldest * 1000 > LEASE_MS:
+            lines.append(
+                "No relay is sending the waiting tasks. To start one, run this command without `--status`. If one is "
+                "running, check its log."
+            )
         if self.rows:
             lines.append("Use `--retry ROW` to send a rejected row again, or `--drop ROW` to delete it.")
         return "\n".join(lines)

@@ -189,7 +189,9 @@ class Relay:
         self._woken.set()
 
     def start(self) -> Self:
-        """Run the relay in a daemon thread until ``stop`` is called. A forking server starts one in each child.
+        """Run the relay in a daemon thread until ``stop`` is called.
+
+        A forked process does not inherit the thread. The parent's relay also sends the tasks of its children.
 
         The thread waits for the outbox tables if they do not exist yet. Starting a running relay has no effect.
         """
@@ -607,10 +609,14 @@ class Relay:
         """
         message = escape_unprintable(error.message)
         self._rejected[seq] = f"{error.code}: {message}"
-        log.error(
+        task_type = escape_unprintable(split_type(str(type_column))[0])
+        # A handler that mails errors through the outbox would otherwise replace each rejected mail with another.
+        level = logging.ERROR if self._should_log(f"rejected {task_type} {error.code}") else logging.INFO
+        log.log(
+            level,
             "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
             "delete it with `--drop %d`",
-            escape_unprintable(task_id), escape_unprintable(split_type(str(type_column))[0]), seq, message, seq, seq,
+            escape_unprintable(task_id), task_type, seq, message, seq, seq,
         )  # fmt: skip
 
     def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:

@@ -6,14 +6,14 @@ because closing the session is also the usual way to roll back a failed request.
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
 from tq.contrib.outbox.inserts import is_instance, is_scoped_session
+from tq.util.submission_log import get_submission_logger
 
-log: Final = logging.getLogger("tq.client.outbox")
+log: Final = get_submission_logger("tq.client.outbox")
 _WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
 
 
@@ -37,6 +37,7 @@ def expect_commit(session: Any, result: Any, task_id: str) -> None:
     if isinstance(connection, Connection) and connection.in_transaction() and not _is_autocommit(connection):
         # A strong reference could keep an abandoned session alive through the connection's listeners.
         _WATCHES[session].uncommitted = ref(connection), task_id
+        _WATCHES[session].is_in_savepoint = session.in_nested_transaction()
 
 
 def expect_rollback(connection: Any) -> None:
@@ -73,13 +74,18 @@ class _Watch:
 
         self.has_block_committed = False
         self.uncommitted: tuple[ref[Any], str] | None = None  # The connection and the task ID of the latest write.
+        self.is_in_savepoint = False  # Whether a savepoint enclosed that write.
         event.listen(session, "after_commit", self._on_commit)
-        event.listen(session, "after_rollback", expect_rollback)
+        event.listen(session, "after_rollback", self._on_rollback)
         event.listen(session, "after_transaction_end", self._on_end)
 
     def _on_commit(self, session: Any) -> None:
         if not session.in_nested_transaction():
             self.uncommitted, self.has_block_committed = None, True
+
+    def _on_rollback(self, session: Any) -> None:
+        if self.is_in_savepoint or not session.in_nested_transaction():
+            self.uncommitted = None
 
     def _on_end(self, _session: Any, transaction: Any) -> None:
         if self.uncommitted is None or transaction.parent is not None:

@@ -45,6 +45,7 @@ def test_submission_after_the_last_commit_is_reported(engine, caplog):
         session.commit()
         lost = ship.submit()
         session.begin_nested().commit()
+        session.begin_nested().rollback()
     assert (count_rows(engine), list_warnings(caplog)) == (1, [(lost.id,)])
 
 
@@ -64,6 +65,16 @@ def test_rollbacks_and_exceptions_are_not_reported(engine, caplog):
     with Session(engine) as session, outbox(session):
         session.commit()
         ship.submit()
+        session.rollback()
+    with Session(engine) as session, outbox(session):
+        session.commit()
+        with session.begin_nested() as savepoint:
+            ship.submit()
+            savepoint.rollback()
+    with Session(engine) as session, outbox(session):
+        session.commit()
+        ship.submit()
+        session.begin_nested()
         session.rollback()
     with Session(engine) as session, suppress(OSError), outbox(session):
         session.commit()

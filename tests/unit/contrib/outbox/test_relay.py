@@ -199,6 +199,15 @@ def test_tables_cannot_be_created_in_a_missing_directory(tmp_path: Path) -> None
         create_tables(f"sqlite:///{tmp_path}/missing/shop.db")
 
 
+def test_only_the_first_of_equal_rejections_is_an_error(url, connection, broker, caplog) -> None:
+    caplog.set_level("INFO", "tq.outbox")
+    with connection:
+        insert = "INSERT INTO tq_outbox VALUES (NULL, '', ?, '', 0, x'', NULL, NULL)"
+        connection.executemany(insert, [("mail",), ("mail",), ("invoice",)])
+    Relay(url, app).send()
+    assert [record.levelname for record in caplog.records if record.name == "tq.outbox"] == ["ERROR", "INFO", "ERROR"]
+
+
 def test_all_rejected_rows_are_changed_in_several_transactions(url: str, connection: sqlite3.Connection) -> None:
     count = 2 * admin.CHANGED_MAX + 1
     with connection:
