@@ -5,24 +5,24 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import Any, Final, TypeVar, Unpack
-
-from django.core.exceptions import ImproperlyConfigured
-from django.core.signals import setting_changed
 
 from tq.app.app import App
 from tq.app.crons import CronOptions
 from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
+from tq.client.operations.outbox import use_outbox
 from tq.client.sync_client import Client
 from tq.contrib.django import discovery, task_options
 from tq.contrib.django.attempt import WORKER_NAME_VARIABLE
-from tq.contrib.django.backend_options import BACKEND_OPTIONS, build_settings
-from tq.contrib.django.commit_outbox import defer_submissions
+from tq.contrib.django.backend_options import build_settings
+from tq.contrib.django.commit_outbox import find_commit_outbox
 from tq.contrib.django.connections import Connections
 from tq.contrib.django.definition import DjangoDefinition, DjangoInvoker
 from tq.contrib.django.framework import base, framework
 from tq.contrib.django.late_signals import LateSignals
+from tq.contrib.django.real_broker_warning import warn_if_testing
+from tq.contrib.django.relay_watch import watch_relay
 from tq.contrib.django.task_encoding import UNMATCHED_CALL_HEADER, build_submit_options
 from tq.errors import ConfigError
 from tq.model.manifest import Manifest
@@ -30,8 +30,6 @@ from tq.worker.handlers import Handlers
 
 T = TypeVar("T")
 
-_APPS: Final[dict[str, DjangoApp]] = {}
-_LATEST_EXTRA_APPS: Final[dict[str, DjangoApp]] = {}
 log: Final = logging.getLogger("tq.contrib.django")
 
 
@@ -43,30 +41,39 @@ class DjangoApp(App):
         self.alias = alias
         self.is_configured = False
         self.has_backend = False  # Whether the current settings have created a `TqBackend`, perhaps inside another one.
-        self._queues: set[str] = set()
-        self._options: Mapping[str, Any] = {}
+        self.backend_queues: set[str] = set()
+        self.backend_options: Mapping[str, Any] = {}
+        self._tasks_entry: object = None  # The alias's entry in `TASKS` when the app was configured.
+        self._scheduled_options: list[tuple[Any, object]] = []  # Django tasks, with the options that `cron` saw.
 
     # ---- Settings ------------------------------------------------------------------------------------
 
-    def configure(self, queues: Iterable[str], options: Mapping[str, Any]) -> None:
-        """Apply a backend's ``QUEUES`` and ``OPTIONS``. Raises ImproperlyConfigured."""
-        self._queues = set(queues)
-        if self.is_configured and options == self._options:
+    def configure(self, queues: Iterable[str], options: Mapping[str, Any], *, has_backend: bool = True) -> None:
+        """Apply ``QUEUES`` and ``OPTIONS``, unless a backend of the current ``TASKS`` setting has already done so.
+
+        Raises ImproperlyConfigured.
+        """
+        entry = framework.task_backends.settings.get(self.alias)
+
+        def is_in_use() -> bool:
+            return self.has_backend and self._tasks_entry is entry
+
+        if is_in_use():
             return
-        settings = build_settings(self.alias, options)
+        settings = build_settings(self.alias, options)  # This imports the project's code, so it must not hold the lock.
         layers = [layer for layer in settings.worker_middleware if type(layer) is not Connections]
         settings.worker_middleware = [Connections(), LateSignals(self), *layers]
         with self._lock:
-            if not self.is_configured or options != self._options:  # Another thread may have been faster.
+            if is_in_use():
+                return
+            if not self.is_configured or options != self.backend_options:
                 self._copy_settings(settings)
-                self._options, self.is_configured = options, True
-
-    def has_settings(self, queues: Iterable[str], options: Mapping[str, Any]) -> bool:
-        return self.is_configured and (set(queues), options) == (self._queues, self._options)
+            self.backend_queues, self.backend_options = set(queues), options
+            self._tasks_entry, self.is_configured, self.has_backend = entry, True, has_backend
 
     @property
     def deduplicates_replays(self) -> bool:
-        return bool(self._options.get("deduplicate_replays"))
+        return bool(self.backend_options.get("deduplicate_replays"))
 
     def _connect(self) -> Client:
         # Settings that select another backend, as for tests, must not reach whichever broker happens to be running.
@@ -78,14 +85,26 @@ class DjangoApp(App):
         return super()._connect()
 
     def _submission_scope(self) -> AbstractContextManager[None]:
-        return defer_submissions(self) if self._options.get("submit_on_commit") else super()._submission_scope()
+        if self.backend_options.get("submit_on_commit") and (outbox := find_commit_outbox(self)):
+            return use_outbox(outbox)
+        if self.has_backend:
+            warn_if_testing(self)
+        return super()._submission_scope()
 
     # ---- Django tasks --------------------------------------------------------------------------------
 
-    def bind(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> BoundTask[..., Any]:
-        """Return the tq task for one call of a Django task, with the options from its ``using()``."""
+    def bind(
+        self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+    ) -> BoundTask[..., Any]:
+        """Return the tq task for one call of a Django task, with the options from its ``using()``.
+
+        ``defaults`` is the calling backend's ``task`` option, whose key functions may be that backend's methods.
+        """
         adopted, options = self._adopt(task), build_submit_options(task)
         assert isinstance(adopted.definition, DjangoDefinition)
+        if defaults and defaults != self.backend_options.get("task"):
+            own = {**defaults, **task_options.get_options(task)}
+            options |= task_options.to_submission_options(own, task.func, adopted.definition.parameters)
         if not adopted.definition.matches(args, kwargs):
             options["headers"][UNMATCHED_CALL_HEADER] = "1"
         return adopted.options(**options)
@@ -97,6 +116,8 @@ class DjangoApp(App):
         def decorate(task: Any) -> Any:
             args, kwargs = options.get("args") or (), options.get("kwargs") or {}
             declare(self.bind(task, args, kwargs) if isinstance(task, base.Task) else task)
+            if isinstance(task, base.Task):
+                self._scheduled_options.append((task, task_options.get_options(task)))
             return task
 
         return decorate
@@ -108,7 +129,7 @@ class DjangoApp(App):
     def _adopt(self, task: Any) -> ModuleLevelTask[..., Any]:
         """Return the tq task for a Django task. Register it on first use, and again after its settings have changed."""
         name = task.module_path
-        options = {**self._options.get("task", {}), **getattr(task.func, "tq_options", {})}
+        options = {**self.backend_options.get("task", {}), **task_options.get_options(task)}
         with self._lock:
             known = self._definitions.get(name)
             if isinstance(known, DjangoDefinition):
@@ -157,14 +178,24 @@ class DjangoApp(App):
     def queues(self) -> list[str]:
         """The declared queues. The backend's ``QUEUES``, unless empty, replaces those of the Django tasks."""
         self._adopt_imported()
-        if not self._queues:
+        if not self.backend_queues:
             return super().queues
         own = {task.queue for task in self._tasks.values() if not isinstance(task.definition, DjangoDefinition)}
-        return sorted(self._queues | own | {hook.queue for hook in self._hooks.values()})
+        return sorted(self.backend_queues | own | {hook.queue for hook in self._hooks.values()})
 
     def adjust_worker_settings(self, settings: Any) -> Any:
-        """Export a starting worker's name for its child processes, and warn about declarations that have no effect."""
+        """Prepare a starting worker for the Django project. Its settings stay unchanged."""
+        # Submit-only installations lack the worker's dependencies.
+        from tq.contrib.django.watched_files import list_cached_files
+        from tq.worker.lifecycle.reload import FILE_SOURCES
+
         os.environ[WORKER_NAME_VARIABLE] = settings.name
+        FILE_SOURCES.add(list_cached_files)
+        watch_relay()
+        self._warn_about_ineffective_declarations()
+        return settings
+
+    def _warn_about_ineffective_declarations(self) -> None:
         imported = [task for _path, task in discovery.find_globals(ModuleLevelTask)]
         if unserved := sorted({task.name for task in imported if not isinstance(task.app, DjangoApp)}):
             log.warning(
@@ -180,41 +211,9 @@ class DjangoApp(App):
                     "`retry=Retry(max_attempts=5)` to its `@options`.",
                     name,
                 )
-        return settings
-
-
-def get_app(alias: str) -> DjangoApp:
-    """Return the app of a backend. Django creates a backend for each thread, and all of them share it."""
-    return _APPS.get(alias) or _APPS.setdefault(alias, DjangoApp(alias))
-
-
-def find_matching_app(alias: str, queues: Iterable[str], options: Mapping[str, Any]) -> DjangoApp:
-    """Return an app for a backend that ``TASKS`` does not declare, which must not reconfigure that of another one."""
-    for app in (_APPS.get(alias), _LATEST_EXTRA_APPS.get(alias)):
-        if app is not None and app.has_settings(queues, options):
-            return app
-    app = _LATEST_EXTRA_APPS[alias] = DjangoApp(alias)
-    return app
-
-
-def load_app(alias: str) -> DjangoApp:
-    """Return the app of a backend with the current settings, even if those select another kind of backend."""
-    app, backend = get_app(alias), framework.task_backends[alias]  # Creating a tq backend configures its app.
-    app.has_backend |= getattr(backend, "app", None) is app  # Django may not have replaced the backend yet.
-    if not app.has_backend:
-        app.close()
-        if not app.is_configured:
-            options = framework.task_backends.settings[alias].get("OPTIONS", {})
-            app.configure(backend.queues, {name: options[name] for name in options.keys() & BACKEND_OPTIONS})
-    return app
-
-
-def _follow_settings(setting: str, **_: Any) -> None:
-    if setting == "TASKS":
-        for alias in _APPS.keys() & framework.task_backends.settings.keys():
-            _APPS[alias].has_backend = False
-            with suppress(ImproperlyConfigured):  # Django raises it again when the backend is used.
-                load_app(alias)
-
-
-setting_changed.connect(_follow_settings)
+        for task, scheduled in self._scheduled_options:
+            if scheduled != task_options.get_options(task):
+                log.warning(
+                    "tq: the schedule of %s ignores the `@options` above its `@app.cron`. Put `@app.cron` first.",
+                    task.module_path,
+                )

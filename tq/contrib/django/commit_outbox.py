@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import AbstractContextManager, nullcontext
 from itertools import cycle
 from typing import Final
 
@@ -12,23 +11,25 @@ from django.db import DEFAULT_DB_ALIAS
 
 from tq import limits
 from tq.app.interfaces import AppInterface
-from tq.client.operations.outbox import OutboxEntry, current_outbox, is_atomic_batch, send, use_outbox
+from tq.client.operations.outbox import Outbox, OutboxEntry, current_outbox, is_atomic_batch, send
 from tq.client.sync_client import client_method
 from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections
+from tq.contrib.django.real_broker_warning import warn_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
+from tq.util.submission_log import is_in_log_handler
 
 _send: Final = client_method(send)
 
 
-def defer_submissions(app: AppInterface) -> AbstractContextManager[None]:
-    """Return a block whose submissions wait for the default database's transaction, unless an outbox takes them."""
+def find_commit_outbox(app: AppInterface) -> Outbox | None:
+    """Return an outbox that waits for the default database's transaction, if there is one without another outbox."""
     if current_outbox() is None:
         for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
             # The transaction of a `TestCase` never commits, and does not exist in production.
             if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
-                return use_outbox(_CommitOutbox(app, handle))
-    return nullcontext()
+                return _CommitOutbox(app, handle)
+    return None
 
 
 @attrs.frozen
@@ -43,9 +44,10 @@ class _CommitOutbox:
         return self.handle.run(lambda: self.handle.connection.on_commit(submit_tq_tasks, robust=True))
 
     def _deliver(self, entries: list[OutboxEntry]) -> None:
-        """Send the entries. Log each one that fails, and then raise the first error for Django to report."""
+        """Send the entries. Log those that fail, and then raise the first error for Django to report."""
         failures: dict[OutboxEntry, TqError] = {}
         sent = 0
+        warn_if_testing(self.app)
         try:
             for batch in _split(entries):
                 outcomes = _send(self.app.client, [(entry.data, 0) for entry in batch], None, batch[0].parent)
@@ -56,9 +58,13 @@ class _CommitOutbox:
                         failures.setdefault(entry, outcome.error)
         except TqError as error:
             failures |= dict.fromkeys(entries[sent:], error)
+        # A log handler may wait for the same unavailable broker, so a large batch must not log a line for each task.
+        lost: dict[tuple[str, TqError], list[str]] = {}
         for entry, failure in failures.items():
-            report_unsubmitted(entry.type, entry.id, failure)
-        if failures:
+            lost.setdefault((entry.type, failure), []).append(entry.id)
+        for (name, failure), ids in lost.items():
+            report_unsubmitted(name, ", ".join(ids), failure)
+        if failures and not is_in_log_handler():  # Django would pass the error to that handler again.
             raise next(iter(failures.values()))
 
 

@@ -10,7 +10,6 @@ a replay, and nothing distinguishes that call from a repeat.
 
 from __future__ import annotations
 
-import logging
 import uuid
 from functools import cache
 from typing import Any, Final
@@ -29,13 +28,15 @@ from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
+from tq.contrib.django.real_broker_warning import warn_if_testing
 from tq.errors import InvalidRequest, TqError
+from tq.util.submission_log import get_submission_logger
 from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.middleware import is_suspended
 
-log: Final = logging.getLogger("tq.contrib.django")
+log: Final = get_submission_logger("tq.contrib.django")
 
 
 class Submission:
@@ -56,6 +57,7 @@ class Submission:
             self._parent, self._id, spec = parent, id, attrs.evolve(spec, id=id)
         self._may_repeat = self._is_replay and self._id is None
         self._spec = spec
+        self._error: TqError | None = None
 
     def assign_id(self) -> str:
         """Choose the task's ID before ``send``, and return it. A duplicate keeps the existing task's ID instead."""
@@ -68,13 +70,20 @@ class Submission:
         """Submit the task. Return None instead if the caller is only replaying its code."""
         if self._is_dry_run:
             return None
+        warn_if_testing(self._app)
         try:
             if self._parent is None:
                 return self._send_directly()
             return run_effects(retry_during_outages(self._parent.ensure_step_log(), self._send_as_child))
         except TqError as error:
-            report_unsubmitted(self._spec.type, self._id, error)
+            self._error = error
+            error.add_note(f"The task is {self._spec.type}" + (f" with the ID {self._id}." if self._id else "."))
             raise
+
+    def report_loss(self) -> None:
+        """Log the task if ``send`` has failed. This is for a commit hook, whose error may not reach the caller."""
+        if self._error is not None:
+            report_unsubmitted(self._spec.type, self._id, self._error)
 
     def _send_directly(self) -> Submitted:
         submitted = self._app.client.submit_spec(self._spec)

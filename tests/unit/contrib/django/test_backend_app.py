@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -35,7 +34,10 @@ from tq import (
 )
 from tq.contrib.django import TqBackend, app, on_commit, options, submission, waiting_thread
 from tq.contrib.django.framework import NAME, SUCCESSFUL, framework, signals
+from tq.contrib.django.results import _build_error
 from tq.errors import ConfigError
+from tq.model.views import AttemptError
+from tq.protocol.outcomes import attach_log
 from tq.testing import MemoryBroker, assert_replays, inline, memory_broker
 
 task: Any = framework.task
@@ -270,6 +272,31 @@ def test_worker_warns_about_declarations_without_effect(
     assert refund.module_path in without_retry
 
 
+@task()
+def tidy() -> None: ...
+
+
+def test_worker_warns_about_options_above_a_schedule(caplog, monkeypatch) -> None:
+    monkeypatch.setenv("TQ_DJANGO_WORKER", "")
+    own = TqBackend("misordered", {}).app
+    own.cron("@daily", args=[1])(remind)
+    options(timeout=5)(own.cron("@daily")(tidy))
+    own.adjust_worker_settings(SimpleNamespace(name="worker"))
+    assert [record.args for record in caplog.records if "@app.cron" in record.msg] == [(tidy.module_path,)]
+
+
+@task()
+@options(concurrency_key=None, rate_key=None)
+def unlimited() -> None: ...
+
+
+def test_task_can_opt_out_of_the_default_limits(broker: MemoryBroker) -> None:
+    with with_options(task={"concurrency_key": "database", "concurrency": 1, "rate_key": "api", "rate": "1/h"}):
+        results = [unlimited.enqueue(), unlimited.enqueue(), remind.enqueue(1), remind.enqueue(2)]
+        broker.advance(5)
+        assert [broker.client.get(each.id).state == "completed" for each in results] == [True, True, True, False]
+
+
 # ---- Calls that do not fit ---------------------------------------------------------------------------
 
 
@@ -332,6 +359,12 @@ def test_task_finished_is_sent_once(broker: MemoryBroker, finished: list[str], h
     end.enqueue(how)
     broker.advance(2 * DAY)
     assert finished == [SUCCESSFUL if how == "suspension" else "FAILED"]
+
+
+def test_error_with_only_log_lines_also_states_its_cause() -> None:
+    error = _build_error(*attach_log(AttemptError("Timeout", "took too long"), ["connecting"]))
+    assert "connecting" in error.traceback
+    assert error.traceback.endswith("Timeout: took too long")
 
 
 # ---- Settings ----------------------------------------------------------------------------------------
@@ -416,9 +449,9 @@ def test_lost_tasks_are_logged_with_type_and_id(caplog: pytest.LogCaptureFixture
     with with_options(enqueue_on_commit=True, submit_on_commit=True, unreachable_timeout=0.01):
         with transaction.atomic():
             lost = [(remind.module_path, remind.enqueue(1).id)]
-            lost += [(ship.name, handle.id) for handle in ship.submit_many([(1,), (2,)])]
+            lost += [(ship.name, ", ".join(handle.id for handle in ship.submit_many([(1,), (2,)])))]
         assert [record.args[:2] for record in caplog.records if record.name == "tq.contrib.django"] == lost
-        with pytest.raises(BrokerUnavailable):
+        with pytest.raises(BrokerUnavailable, match=remind.module_path):
             remind.enqueue(1)
 
 
@@ -456,51 +489,6 @@ def test_backend_that_delegates_to_tq_tries_to_reach_its_broker() -> None:
     backend = {"BACKEND": f"{__name__}.Delegating", "OPTIONS": {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01}}
     with override_settings(TASKS={"default": backend}), pytest.raises(BrokerUnavailable):
         remind.enqueue(1)
-
-
-@pytest.mark.parametrize("alias", ["default", "undeclared"])
-def test_backends_with_one_alias_keep_their_own_options(alias):
-    options = [{"task": {"tags": [tag]}} for tag in ("east", "west")]
-    east, west, same = (TqBackend(alias, {"OPTIONS": each}) for each in (*options, options[1]))
-    assert same.app is west.app
-    with memory_broker() as broker:
-        for each in (east.app, west.app, app):
-            broker.use(each)
-        results = [east.enqueue(remind, [1], {}), west.enqueue(remind, [1], {}), remind.enqueue(1)]
-        assert [list(broker.client.get(result.id).tags) for result in results] == [["east"], ["west"], []]
-
-
-def test_second_backend_does_not_change_the_queues_of_the_declared_one():
-    with override_settings(TASKS={"default": {"BACKEND": "tq.contrib.django.TqBackend", "QUEUES": ["mail"]}}):
-        assert "reports" in TqBackend("default", {"QUEUES": ["reports"]}).app.queues
-        assert "reports" not in app.queues
-
-
-class ComputedOptions(TqBackend):
-    def __init__(self, alias, params):
-        super().__init__(alias, {"OPTIONS": {"task": {"fair_key": lambda: "tenant"}}})
-
-
-class AddedTimeout:
-    def __init__(self, alias, params):
-        self.app = TqBackend(alias, {"OPTIONS": {"timeout": 5}}).app
-
-
-@pytest.mark.parametrize("name", ["ComputedOptions", "AddedTimeout"])
-def test_backend_that_computes_its_options_shares_the_app_between_threads(name):
-    with override_settings(TASKS={"default": {"BACKEND": f"{__name__}.{name}"}}), ThreadPoolExecutor() as pool:
-        assert pool.submit(remind.get_backend).result().app is app
-
-
-class TwoClusters:
-    def __init__(self, alias, params):
-        self.backends = TqBackend(alias, {"OPTIONS": {"brokers": "127.0.0.1:2"}}), TqBackend(alias, params)
-
-
-def test_backends_of_a_wrapper_keep_their_own_brokers():
-    declared = {"BACKEND": f"{__name__}.TwoClusters", "OPTIONS": {"brokers": "127.0.0.1:1"}}
-    with override_settings(TASKS={"default": declared}):
-        assert [backend.app.brokers for backend in remind.get_backend().backends] == ["127.0.0.1:2", "127.0.0.1:1"]
 
 
 # ---- Users' tests ------------------------------------------------------------------------------------

@@ -1,0 +1,44 @@
+"""Warns when a test submits to a real broker, whose workers would run the task on another database."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Final
+from weakref import WeakSet
+
+from django.conf import settings
+from django.db import connections
+
+from tq.app.interfaces import AppInterface
+from tq.client.operations.outbox import current_outbox
+from tq.util.submission_log import get_submission_logger
+
+MESSAGE: Final = (
+    "tq: a test is submitting a task without a test broker. If a real broker receives the task, a worker runs it "
+    "outside the test's database, even after a TestCase rolls back. Use `with tq.testing.inline(app):` or "
+    "`tq.testing.memory_broker()`."
+)
+
+_WARNED: Final[WeakSet[AppInterface]] = WeakSet()
+
+
+def warn_if_testing(app: AppInterface) -> None:
+    """Warn, once per app, if the submission that follows would leave a Django test."""
+    if app in _WARNED or not _is_testing() or app.has_client_override or current_outbox() is not None:
+        return
+    _WARNED.add(app)
+    try:
+        warnings.warn(MESSAGE, RuntimeWarning, stacklevel=2)  # pytest would hide the log of a test that passes.
+    except RuntimeWarning:  # The test may need a real broker, so `-W error` must not fail it.
+        get_submission_logger("tq.contrib.django").warning(MESSAGE)
+
+
+def _is_testing() -> bool:
+    if "django.test" not in sys.modules:
+        return False
+    # Django's test runner and pytest-django make both of these changes, for every kind of test.
+    if hasattr(sys.modules.get("django.core.mail"), "outbox") and "testserver" in settings.ALLOWED_HOSTS:
+        return True
+    blocks = (block for connection in connections.all(initialized_only=True) for block in connection.atomic_blocks)
+    return any(getattr(block, "_from_testcase", False) for block in blocks)
