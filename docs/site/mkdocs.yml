@@ -93,6 +93,7 @@ nav:
       - docs/reference/workers.md
       - docs/reference/client.md
       - docs/reference/testing.md
+      - docs/reference/django.md
       - docs/reference/celery.md
       - docs/reference/performance.md
       - docs/reference/consistency.md

@@ -1,12 +1,14 @@
 """The shop's settings. PostgreSQL reads PGHOST, PGUSER and PGPASSWORD from the environment, and tq reads TQ_BROKERS."""
 
 import os
+import sys
 from pathlib import Path
 
 import django
 
 SECRET_KEY = "only-for-this-example"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+TIME_ZONE = "Europe/Berlin"
 ROOT_URLCONF = "store.views"
 WSGI_APPLICATION = "wsgi.application"
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
@@ -44,3 +46,7 @@ TASKS = {
     }
 }
 TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.
+
+if sys.argv[1:2] == ["test"] or "PYTEST_VERSION" in os.environ:  # Tests must not reach a real broker.
+    TASKS["default"]["OPTIONS"] |= {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.1}
+    TQ_OUTBOX = None

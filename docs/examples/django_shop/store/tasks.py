@@ -5,6 +5,7 @@ import io
 from contextlib import suppress
 
 import django
+from django.conf import settings
 from django.core.files.storage import default_storage
 from django.core.mail import send_mail
 
@@ -29,7 +30,7 @@ def send_receipt(order):
     send_mail(f"Receipt for order {order}", "Thank you.", None, [Order.objects.get(pk=order).email])
 
 
-@app.cron("0 2 * * *")
+@app.cron("0 2 * * *", tz=settings.TIME_ZONE)
 @task()
 @options(timeout=600)  # A run that hangs would make the schedule skip the following ones.
 def delete_expired_orders():

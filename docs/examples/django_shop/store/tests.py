@@ -9,7 +9,7 @@ from tq.contrib.django import app
 from tq.testing import memory_broker
 
 
-@override_settings(TQ_OUTBOX=None, STORAGES={"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}})
+@override_settings(STORAGES={"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}})
 class ShopTest(TestCase):
     def setUp(self):
         self.broker = self.enterContext(memory_broker())

@@ -9,7 +9,7 @@ from django.views.decorators.http import require_POST
 
 from store.models import Order
 from store.tasks import confirm_payment, export_orders, fulfil, percent, send_receipt
-from tq import InvalidState, NotFound, WaitTimeout
+from tq import BrokerUnavailable, InvalidState, NotFound, WaitTimeout
 
 
 @require_POST
@@ -49,6 +49,8 @@ def export_progress(request, id):
         pass  # The task may still be in the outbox.
     except (WaitTimeout, InvalidState):
         pass  # The task has not set the value.
+    except BrokerUnavailable:
+        pass  # The page keeps polling.
     return JsonResponse({"state": state, "percent": done})
 
 

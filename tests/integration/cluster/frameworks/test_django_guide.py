@@ -20,6 +20,7 @@ from tests.support.postgresql import postgresql
 from tests.support.programs import program
 from tq import Client
 from tq.bench.processes import start_all
+from tq.contrib.django import real_broker_warning
 
 HAS_TASKS = sys.version_info >= (3, 12)  # pip then chooses Django 6.
 WAIT_S = 120
@@ -83,6 +84,7 @@ class Terminal:
                     text=True,
                 )
                 assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+                assert real_broker_warning.MESSAGE not in done.stdout + done.stderr
                 assert not expected or matches(done.stdout.splitlines(), expected), done.stdout
 
     def start(self, name: str, command: str, marker: str) -> Process:
@@ -116,7 +118,7 @@ def terminal(sandbox: Sandbox) -> Iterator[Terminal]:
 
 @pytest.mark.timeout(900)
 def test_guide_works_and_its_shop_sends_each_receipt_once(terminal: Terminal) -> None:
-    for block in blocks(ROOT / "docs/integrations/django.md"):
+    for block in blocks(ROOT / "docs/integrations/django.md") + blocks(ROOT / "docs/reference/django.md"):
         terminal.follow(*block)
     eventually("the receipt is sent", lambda: 1 in terminal.count_receipts(), terminal.running["dev"], WAIT_S)
     terminal.running["web"].stop()
