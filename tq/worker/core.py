@@ -505,7 +505,7 @@ class WorkerCore:
         """Handle the end of a session. Its leases are gone, and other workers may already be running its tasks."""
         if session != self.session:
             return
-        if self.state is WorkerState.CLOSING:  # Expected, because this worker is closing the session itself.
+        if self.state in (WorkerState.CLOSING, WorkerState.STOPPED):  # This worker has ended the session itself.
             self._set_stopped()
             return
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})

@@ -683,6 +683,7 @@ def test_heartbeat_that_follows_the_deregistration_reports_no_lost_session() -> 
     rig.step()
     rig.advance(CLOSE_TIMEOUT_MS)
     rig.core.on_session_lost(session)
+    rig.step()
     assert rig.core.state is WorkerState.STOPPED
     assert "session lost" not in rig.events()
 
