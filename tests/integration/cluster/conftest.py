@@ -5,13 +5,15 @@ A sandbox ends its processes after the test or module, and prints their logs if 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, Broker
 from tq import Client
-from tq.bench.processes import Sandbox
+from tq.bench.processes import ProcessFailed, Sandbox
 
 
 @pytest.fixture
@@ -20,6 +22,7 @@ def sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
         failed_before = request.session.testsfailed
         yield sandbox
         _show_logs(request, sandbox, failed_before)
+        _save_coverage(sandbox)
 
 
 @pytest.fixture(scope="module")
@@ -28,6 +31,7 @@ def shared_sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
         failed_before = request.session.testsfailed
         yield sandbox
         _show_logs(request, sandbox, failed_before)
+        _save_coverage(sandbox)
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +52,15 @@ def client(shared_broker: Broker) -> Iterator[Client]:
 def queue(request: pytest.FixtureRequest) -> str:
     """A queue name that is unique to the test."""
     return request.node.name[:100]
+
+
+def _save_coverage(sandbox: Sandbox) -> None:
+    """In ``make coverage``, let the processes exit before the sandbox kills them, which would discard their data."""
+    if "COVERAGE_RUN" in os.environ:
+        for process in reversed(sandbox.processes):
+            if process.alive:
+                with suppress(ProcessFailed):  # Some tests leave a process that is stuck.
+                    process.stop(timeout=5)
 
 
 def _show_logs(request: pytest.FixtureRequest, sandbox: Sandbox, failed_before: int) -> None:
