@@ -7,10 +7,12 @@ import itertools
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
 import structlog
+import trio
 
-from tq import App, Retry, TaskFailed, sleep, step
+from tq import App, Retry, Snooze, TaskFailed, current, sleep, step
 from tq.testing import memory_broker
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 
@@ -121,3 +123,130 @@ def test_unawaited_sleep_behind_an_expression_fails_before_the_next_step(runtime
             with pytest.raises(TaskFailed, match="InvalidState"):
                 hasty.submit(has_step).result(timeout=10)
     assert calls == []
+
+
+@pytest.mark.parametrize("cleanup", ["step", "shielded", "child", "submission", "thread"])
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "suspended"])
+def test_cleanup_is_logged_only_if_it_is_skipped(cleanup: str, is_cancelled: bool) -> None:
+    app = App(runtime="asyncio")
+
+    async def end() -> None: ...
+
+    end_step, end_task = step(name="end")(end), app.task(name="end")(end)
+    calls: dict[str, Any] = {
+        "step": end_step,
+        "shielded": lambda: asyncio.shield(end_step()),
+        "child": end_task.task,
+        "submission": end_task.asubmit,
+    }
+
+    async def on_loop() -> None:
+        try:
+            await step(asyncio.sleep)(10)
+            await sleep(60)
+        finally:
+            await calls[cleanup]()
+
+    def in_thread() -> None:
+        try:
+            if is_cancelled:  # The test's own thread is running this function.
+                app.client.cancel(current().id)
+                current().wait_cancelled(30)
+            sleep(60)
+        finally:
+            step(name="end")(lambda: None)()
+
+    job = app.durable_task(name="job")(in_thread if cleanup == "thread" else on_loop)
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(1)
+        if is_cancelled:
+            handle.cancel()
+        broker.advance(100)
+        assert handle.status().state == ("cancelled" if is_cancelled else "completed")
+    assert [entry["step"] for entry in logs if "step" in entry] == (["end"] if is_cancelled else [])
+
+
+@pytest.mark.parametrize("decorator", ["task", "durable_task"])
+@pytest.mark.parametrize(
+    ("case", "state", "call_count"),
+    [
+        ("no cleanup", "completed", 2),
+        ("retry after", "completed", 2),
+        ("caught", "completed", 1),
+        ("finally", "dead", 1),
+        ("task group", "dead", 1),
+        ("own snooze", "scheduled", 1),
+    ],
+)
+def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, call_count: int) -> None:
+    app, calls = App(runtime="asyncio"), []
+
+    @step(name="resize", retry=Retry())
+    async def resize() -> None:
+        calls.append(1)
+        if len(calls) == 1:
+            raise Retry.after(60) if case == "retry after" else Snooze(60)
+
+    async def job() -> None:
+        try:
+            if case == "task group":
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(resize())
+            else:
+                await resize()
+        except Snooze as error:
+            if case == "own snooze":
+                raise Snooze(600) from error
+            if case != "caught":
+                raise
+        finally:
+            if case != "no cleanup":
+                await notify()
+
+    task = getattr(app, decorator)(name="job")(job)
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
+        handle = task.submit()
+        broker.advance(100)
+        assert (handle.status().state, len(calls)) == (state, call_count)
+        if state == "dead":
+            assert handle.status().reason == "futile"
+            assert handle.explain().facts["is_error_replayed"]
+            with pytest.raises(TaskFailed, match="`resize`"):
+                handle.result()
+            app.handle(broker.client.run_again(handle.id).id).result(timeout=10)
+    assert [entry["step"] for entry in logs if "step" in entry] == (["resize"] if case == "own snooze" else [])
+
+
+@pytest.mark.parametrize(
+    ("runtime", "library"), [("asyncio", asyncio), ("asyncio", anyio), ("trio", trio), ("trio", anyio)]
+)
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_branches_that_wait_for_each_other_are_not_reported(runtime: Any, library: Any, is_busy: bool) -> None:
+    app = App(runtime=runtime)
+
+    @app.durable_task(name="job")
+    async def job() -> None:
+        event, locks = library.Event(), [library.Lock(), library.Semaphore(1), library.Condition()]
+
+        async def acquire(lock: Any) -> None:
+            async with lock:
+                pass
+
+        async def wait() -> None:
+            await (library.sleep(30) if is_busy else event.wait())
+
+        async with anyio.create_task_group() as group, locks[0], locks[1], locks[2]:
+            for lock in locks:
+                group.start_soon(acquire, lock)
+            group.start_soon(wait)
+            group.start_soon(event.wait)
+            await sleep(60)
+            event.set()
+
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
+        job.submit().result(timeout=200)
+    assert len([entry for entry in logs if entry["log_level"] == "warning"]) == is_busy
