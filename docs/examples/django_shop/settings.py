@@ -47,6 +47,6 @@ TASKS = {
 }
 TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.
 
-if sys.argv[1:2] == ["test"] or "PYTEST_VERSION" in os.environ:  # Tests must not reach a real broker.
+if sys.argv[1:2] == ["test"] or os.environ.get("PYTEST_VERSION"):  # Tests must not reach a real broker.
     TASKS["default"]["OPTIONS"] |= {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.1}
     TQ_OUTBOX = None

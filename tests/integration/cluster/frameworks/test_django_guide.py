@@ -40,6 +40,7 @@ class Terminal:
             "PYTHONPATH": "",
             "PYTHONDONTWRITEBYTECODE": "",
             "PYTEST_ADDOPTS": "",
+            "PYTEST_VERSION": "",
             "PIP_COMPILE": "0",
             "XDG_RUNTIME_DIR": str(sandbox.folder),  # For gunicorn's control socket.
             "TQ_BROKERS": self.broker,
