@@ -65,6 +65,12 @@ class Notices:
             type_, error_type, message, id,
         )  # fmt: skip
 
+    def on_bad_arguments(self, type_: str, explanation: str) -> None:
+        self._log.warning(
+            "tq is still waiting for %s (%s). Correct the arguments, or restart the worker with the current code.",
+            type_, explanation,
+        )  # fmt: skip
+
     def on_no_worker(self, type_: str, explanation: str) -> None:
         advice = "Start a worker with `tq worker MODULE`, under the module name that this program imports."
         if type_.startswith("__main__."):

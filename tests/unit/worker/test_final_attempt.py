@@ -1,10 +1,18 @@
 """The worker's log reports a task as dead exactly if the broker has made it dead."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
+from tests.unit.worker.jobs import create_context
 from tq import App, Fatal, Retry, Stopped, current, step
+from tq.protocol.outcomes import FailureBody, build_failure
 from tq.testing import memory_broker
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.final_attempt import will_retry
+from tq.worker.executors.pipe_protocol import APPEND_STEPS
+from tq.worker.executors.pipe_requests import relay
 
 
 def fail(error=OSError):
@@ -57,6 +65,15 @@ def run_to_the_end(function, *, cancel=False, **options):
 )
 def test_only_the_last_line_reports_the_death(function, options, states):
     assert run_to_the_end(function, **options) == ("dead", states)
+
+
+@pytest.mark.parametrize("has_progressed", [False, True])
+def test_progress_in_a_child_process_resets_the_attempt_count(has_progressed):
+    context = create_context()
+    context.attempt, context.max_attempts, context.channel = 2, 2, Mock()
+    attempt = RunningAttempt(context.id_bytes, context.fence, b"", Mock(), context)
+    relay(attempt, Mock(), APPEND_STEPS, context.fence, 0, [[b"record", None, has_progressed]])
+    assert will_retry(attempt, FailureBody.decode(build_failure("OSError", "", "").body)) is has_progressed
 
 
 def test_cancelled_task_is_not_reported_as_dead():
