@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import warnings
 from typing import Final
 
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
 from tq.system import Clock
+from tq.util.submission_log import get_submission_logger
 
 LOGGER: Final = "tq.client.options"
 REPORTED_TYPES_MAX: Final = 1_000
@@ -31,7 +31,7 @@ class StartCheck:
             return
         if (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
             self._reported.add(spec.type)  # This comes first, because a log handler may submit a task.
-            logging.getLogger(LOGGER).warning(NEVER_DUE_MESSAGE, spec.type, *conflict)
+            get_submission_logger(LOGGER).warning(NEVER_DUE_MESSAGE, spec.type, *conflict)
 
 
 def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:

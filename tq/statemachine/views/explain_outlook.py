@@ -32,8 +32,8 @@ def explain_outlook(
 
 
 def needs_worker_later(task: Task) -> bool:
-    """Return whether a task is scheduled or waiting, and is not a promise, which no worker runs."""
-    return task.state in (State.SCHEDULED, State.WAITING) and task.reason != Reason.UNANSWERED
+    """Return whether a task is scheduled or waiting. No worker runs a promise, or a task that is cleaning up."""
+    return task.state in (State.SCHEDULED, State.WAITING) and task.reason not in (Reason.UNANSWERED, Reason.CLEANUP)
 
 
 def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:
