@@ -43,7 +43,7 @@ def warn_about_outer_decorators() -> None:
             )
 
 
-def _find_problem(kind: Kind, cls: type, outer: Any) -> str | None:
+def _find_problem(kind: Kind, cls: type[Any], outer: Any) -> str | None:
     wrappers: list[Callable[..., Any]] = []
     for _ in range(WRAPPERS_MAX):
         if type(outer) is cls:

@@ -184,7 +184,7 @@ def _hides_types(cls: Any) -> bool:
 
 def _warn(model: Any, name: str, problem: str) -> None:
     _CHANGED_MODELS.warn(
-        type(model),
+        model.__class__,
         "The field %s.%s %s. Use `App(codec=JsonCodec(store_defaults=True))` to prevent that, or pass "
         "`store_defaults=False` to accept it.",
         type(model).__name__,

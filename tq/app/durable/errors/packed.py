@@ -209,7 +209,7 @@ def args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str
 
 def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
     """Return the closest built-in exception class that ``cls`` inherits from."""
-    return next(base for base in cls.__mro__ if base.__module__ == "builtins" and not issubclass(base, ErrorStandIn))
+    return next(base for base in cls.__mro__ if base.__module__ == "builtins" and ErrorStandIn not in base.__mro__)
 
 
 def _unpack_value(codec: Codec, packed: PackedValue) -> Any:

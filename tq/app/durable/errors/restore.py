@@ -75,7 +75,9 @@ class _Builder:
 
     def _replace_class(self, paths: list[str], type_name: str) -> Any:
         """Return the replacement for a missing class, or None if ``RemoteError`` already has all its loaded bases."""
-        bases = tuple(cls for cls in map(find_error_class, paths[1:]) if cls and not issubclass(RemoteError, cls))
+        bases: tuple[Any, ...] = tuple(
+            cls for cls in map(find_error_class, paths[1:]) if cls and not issubclass(RemoteError, cls)
+        )
         if not self._enclosing:
             _MISSING_CLASSES.warn(
                 paths[0],

@@ -75,11 +75,11 @@ def remote_class(class_path: str, bases: tuple[type, ...]) -> Any:
     return _create_class(module, qualname, (*bases, RemoteError), members)
 
 
-def override(error: BaseException, attributes: dict[str, Any], message: str | None = None) -> None:
+def override(error: Any, attributes: dict[str, Any], message: str | None = None) -> None:
     """Move an error to a subclass in which read-only attributes have these values, and ``str`` returns ``message``."""
     if message is not None:
         attributes = {**attributes, _MESSAGE: message}
-    vars(object)["__class__"].__set__(error, _overriding_class(type(error), tuple(attributes)))
+    object.__setattr__(error, "__class__", _overriding_class(error.__class__, tuple(attributes)))
     vars(error).update(attributes)
 
 
