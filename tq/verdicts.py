@@ -9,6 +9,7 @@ import math
 from typing import Any, Final, Protocol, runtime_checkable
 
 from tq.util.retry_after import parse_retry_after
+from tq.util.seconds import Seconds, as_seconds
 
 _UNSPECIFIED_DELAY_S: Final = 1
 
@@ -46,7 +47,7 @@ class RetryAfter(Verdict):
 
     _is_unspecified = False
 
-    def __init__(self, seconds: float | str | None, message: str = "") -> None:
+    def __init__(self, seconds: Seconds | str | None, message: str = "") -> None:
         self.seconds = _to_seconds("RetryAfter", seconds)
         self._is_unspecified = seconds is None or (isinstance(seconds, str) and not seconds.strip())
         delay = "the task's backoff" if self._is_unspecified else f"{self.seconds:g} s"
@@ -92,7 +93,7 @@ class Snooze(Verdict):
 
     pause: Pausable | None = None
 
-    def __init__(self, seconds: float | str | None, *, pause: Pausable | None = None) -> None:
+    def __init__(self, seconds: Seconds | str | None, *, pause: Pausable | None = None) -> None:
         self.seconds = _to_seconds("Snooze", seconds)
         if pause is not None:
             if not isinstance(pause, Pausable):
@@ -176,12 +177,12 @@ def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:
     return kind.__new__(kind, *args)
 
 
-def _to_seconds(name: str, seconds: float | str | None) -> float:
+def _to_seconds(name: str, seconds: Seconds | str | None) -> float:
     try:
         if isinstance(seconds, str):
             number = parse_retry_after(seconds) if seconds.strip() else _UNSPECIFIED_DELAY_S
         else:
-            number = _UNSPECIFIED_DELAY_S if seconds is None else seconds
+            number = _UNSPECIFIED_DELAY_S if seconds is None else as_seconds(seconds)
         if math.isfinite(number):
             return max(0, number if isinstance(number, int) else float(number))
         shown = repr(seconds)

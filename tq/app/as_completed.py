@@ -41,6 +41,7 @@ from tq.errors import (
 from tq.model import step_record
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
+from tq.util.seconds import Seconds, as_optional_seconds
 from tq.worker.context import CURRENT, Context, waiting_for_tasks
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.suspension import ActiveWait
@@ -61,7 +62,8 @@ class _PollOver(Exception):
 class Completed(Generic[T]):
     """The iterator that ``as_completed`` returns. It supports both ``for`` and ``async for``."""
 
-    def __init__(self, handles: Iterable[TaskHandle[T]], timeout: float | None) -> None:
+    def __init__(self, handles: Iterable[TaskHandle[T]], timeout: Seconds | None) -> None:
+        timeout = as_optional_seconds(timeout)
         if isinstance(handles, TaskHandle):
             raise TypeError(
                 "as_completed() needs a list of handles, not one handle. For a group, call its `results()`."
@@ -321,7 +323,7 @@ class Completed(Generic[T]):
         )
 
 
-def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: float | None = None) -> Completed[T]:
+def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: Seconds | None = None) -> Completed[T]:
     """Iterate over task handles in the order in which their tasks finish, successfully or not.
 
     Each handle is yielded once. Tasks that have already finished come first.

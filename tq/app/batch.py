@@ -10,7 +10,6 @@ import inspect
 import math
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import timedelta
 from typing import Any, Final, Generic, Protocol, TypeVar, Union, get_args, get_origin, overload
 
 from tq import limits
@@ -32,6 +31,7 @@ from tq.errors import ConfigError, InvalidRequest
 from tq.model.batches import BatchRule
 from tq.model.enums import SNOOZE
 from tq.util.quantities import pluralize
+from tq.util.seconds import as_optional_seconds, as_seconds
 from tq.worker.attempts.batch import BatchContext, Item
 from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.outcomes import ItemOutcomes, outcome_of_error, outcome_of_result
@@ -154,7 +154,7 @@ def _members(hint: Any) -> Sequence[Any]:
 
 def make_rule(task: BoundTask[..., Any], size: Any, wait: Any) -> BatchRule:
     """Validate the options ``size`` and ``wait``. Raises ``InvalidRequest``."""
-    seconds = wait.total_seconds() if isinstance(wait, timedelta) else wait
+    seconds = as_seconds(wait)
     wait_max = limits.BATCH_WAIT_MS_MAX // 1000
     error = None
     if size.__class__ is not int or not 1 <= size <= limits.BATCH_ITEMS_MAX:
@@ -162,8 +162,7 @@ def make_rule(task: BoundTask[..., Any], size: Any, wait: Any) -> BatchRule:
     elif isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 <= seconds <= wait_max:
         error = InvalidRequest.of("wait", wait, f"must be a number of seconds from 0 to {wait_max:,}")
     for name in ("expires_in", "deadline"):
-        limit = task.chosen.get(name)
-        limit = limit.total_seconds() if isinstance(limit, timedelta) else limit
+        limit = as_optional_seconds(task.chosen.get(name))
         if error is None and isinstance(limit, (int, float)) and limit <= seconds:
             rule = f"must be shorter than `{name}={limit:g}`, or an item could end before its batch starts"
             error = InvalidRequest.of("wait", wait, rule)

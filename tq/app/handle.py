@@ -29,6 +29,7 @@ from tq.errors import (
 from tq.model.enums import PROMISE_HEADERS, PROMISE_KEY_HEADER, final_error
 from tq.util.event_loop import current_loop_library
 from tq.util.quantities import pluralize
+from tq.util.seconds import Seconds, as_optional_seconds
 from tq.worker.context import waiting_for_tasks
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     def __hash__(self) -> int:
         return hash(self._submitted.raw_id)
 
-    def result(self, timeout: float | None = None) -> T:
+    def result(self, timeout: Seconds | None = None) -> T:
         """Wait for the task to finish, and return its result. In a coroutine, use ``aresult``.
 
         Args:
@@ -152,7 +153,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return self._app.client.get(self._submitted.raw_id)
 
-    def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+    def cancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
         """Cancel the task. Cancelling a finished task has no effect.
 
         Args:
@@ -169,7 +170,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return self._app.client.cancel(self._submitted.raw_id, wait=wait, grace=grace)
 
-    def retry(self, *, delay: float = 0) -> str:
+    def retry(self, *, delay: Seconds = 0) -> str:
         """Run a dead, cancelled, expired or skipped task again, with its attempt count reset.
 
         Args:
@@ -197,7 +198,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return self._app.client.explain(self._submitted.raw_id)
 
-    def events(self, *, timeout: float | None = None) -> Events:
+    def events(self, *, timeout: Seconds | None = None) -> Events:
         """Subscribe to the task's future events, such as its start and its completion.
 
         A ``GroupHandle`` delivers only events about the group itself, such as ``group_ended``. It does not deliver the
@@ -269,7 +270,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
 
     # ---- Asynchronous methods ------------------------------------------------------------------------
 
-    async def aresult(self, timeout: float | None = None) -> T:
+    async def aresult(self, timeout: Seconds | None = None) -> T:
         """Wait up to ``timeout`` seconds for the result of the task or group, on trio or asyncio. See ``result``."""
         from tq.app.durable import await_tasks
 
@@ -289,12 +290,12 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return await self._app.acall(Client.get, self._submitted.raw_id)
 
-    async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+    async def acancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
         """Cancel the task from a coroutine. See ``cancel``."""
         self._raise_if_rejected()
         return await self._app.acall(Client.cancel, self._submitted.raw_id, wait=wait, grace=grace)
 
-    async def aretry(self, *, delay: float = 0) -> str:
+    async def aretry(self, *, delay: Seconds = 0) -> str:
         """Run a dead, cancelled, expired or skipped task again, from a coroutine. See ``retry``."""
         self._raise_if_rejected()
         return await self._app.acall(Client.retry, self._submitted.raw_id, delay=delay)
@@ -304,7 +305,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return await self._app.acall(Client.explain, self._submitted.raw_id)
 
-    def aevents(self, *, timeout: float | None = None) -> AsyncEvents:
+    def aevents(self, *, timeout: Seconds | None = None) -> AsyncEvents:
         """Subscribe to the future events of the task or group from a coroutine. See ``events``.
 
         Args:
@@ -342,7 +343,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
 
     # ---- Internal ------------------------------------------------------------------------------------
 
-    def result_here(self, timeout: float | None) -> T:
+    def result_here(self, timeout: Seconds | None) -> T:
         """Block the calling thread until the task has finished, and return its result.
 
         When a durable task calls ``result``, it can be suspended, which frees its worker slot. This method never
@@ -354,7 +355,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
-    async def aresult_here(self, timeout: float | None) -> T:
+    async def aresult_here(self, timeout: Seconds | None) -> T:
         """Wait in the calling coroutine until the task has finished, and return its result.
 
         When a durable task calls ``aresult``, it can be suspended, which frees its worker slot. This method never
@@ -393,8 +394,9 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         """
         return TaskHandle(self._app, submitted, self._decode)
 
-    def _add_explanation(self, error: WaitTimeout, timeout: float | None) -> Effects[None]:
+    def _add_explanation(self, error: WaitTimeout, timeout: Seconds | None) -> Effects[None]:
         """Append the broker's explanation of the task's state to the error's message, if it is available in time."""
+        timeout = as_optional_seconds(timeout)
         if timeout is None or timeout <= 0:  # Polling with timeout=0 must stay a single request.
             return
         try:

@@ -29,6 +29,7 @@ from tq.client.sync_client import Client
 from tq.errors import InvalidRequest, InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.runtime.frames import caller_frame
+from tq.util.seconds import Seconds
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
@@ -50,8 +51,8 @@ class PromiseOptions(TypedDict, total=False):
     """
 
     queue: str
-    expires_in: float | None
-    result_ttl: float | None
+    expires_in: Seconds | None
+    result_ttl: Seconds | None
     tags: Iterable[str]
     headers: Mapping[str, str]
 

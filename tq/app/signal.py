@@ -16,6 +16,7 @@ from tq.client.operations.signals import check_signal_name
 from tq.client.task_records import Unique
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.util.event_loop import current_loop_library
+from tq.util.seconds import Seconds
 
 if TYPE_CHECKING:
     from tq.app.durable.first import Contender
@@ -59,7 +60,7 @@ class Signal(Generic[T]):
     def __repr__(self) -> str:
         return f"<Signal {self.name}>"
 
-    def receive(self, timeout: float | None = None) -> T:
+    def receive(self, timeout: Seconds | None = None) -> T:
         """Wait for the current task's next signal with this name, and return its value.
 
         A long wait suspends the task. A signal that cannot be decoded as the declared type pauses the task, unless it
@@ -86,7 +87,7 @@ class Signal(Generic[T]):
         value: T = run_effects(receive(self, timeout))
         return value
 
-    async def areceive(self, timeout: float | None = None) -> T:
+    async def areceive(self, timeout: Seconds | None = None) -> T:
         """Await the current task's next signal with this name. See ``receive``.
 
         If the call is cancelled, for example because it lost a race, the signal stays in the mailbox.

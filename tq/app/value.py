@@ -16,6 +16,7 @@ from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.values import TaskValues, check_value_name, check_value_size
 from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
+from tq.util.seconds import Seconds
 from tq.worker.attempts.batch import BatchContext
 from tq.worker.context import CURRENT
 
@@ -95,7 +96,7 @@ class Value(Generic[T]):
                 "task's app."
             )
 
-    def get(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:
+    def get(self, task: TaskHandle[Any] | TaskId, timeout: Seconds | None = 0) -> T:
         """Return a task's current value. In a coroutine, use ``aget``.
 
         Args:
@@ -111,7 +112,7 @@ class Value(Generic[T]):
         """
         return run_effects(self._get(task, timeout))
 
-    async def aget(self, task: TaskHandle[Any] | TaskId, timeout: float | None = 0) -> T:
+    async def aget(self, task: TaskHandle[Any] | TaskId, timeout: Seconds | None = 0) -> T:
         """Return a task's current value, from a coroutine. See ``get``."""
         return await arun_effects(self._get(task, timeout))
 
@@ -130,7 +131,7 @@ class Value(Generic[T]):
         """
         return ValueWatch(self, _id_of(task))
 
-    def _get(self, task: TaskHandle[Any] | TaskId, timeout: float | None) -> Effects[T]:
+    def _get(self, task: TaskHandle[Any] | TaskId, timeout: Seconds | None) -> Effects[T]:
         seen = yield from _fetch(self, _id_of(task), 0, timeout)
         if self.name in seen.values:
             return _decode(self, seen)
@@ -177,7 +178,7 @@ def _id_of(task: TaskHandle[Any] | TaskId) -> bytes:
     return to_bytes("task", task.id if isinstance(task, TaskHandle) else task)
 
 
-def _fetch(value: Value[Any], id: bytes, after: int, wait_s: float | None) -> Effects[TaskValues]:
+def _fetch(value: Value[Any], id: bytes, after: int, wait_s: Seconds | None) -> Effects[TaskValues]:
     context = context_outside_step()
     if context is not None and context.step_log is not None and context.step_log.is_durable:
         raise InvalidState(

@@ -31,6 +31,7 @@ from tq.errors import InvalidState, TqError
 from tq.net.connect import ConnectedSocket
 from tq.protocol.addresses import Address
 from tq.util.event_loop import current_loop_library
+from tq.util.seconds import Seconds
 
 P = ParamSpec("P")
 V = TypeVar("V")
@@ -253,7 +254,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         id: TaskId | None = None,
         *,
         after: tuple[int, int] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **only: Unpack[EventFilters],
     ) -> AsyncEvents:
         """Subscribe to events, such as tasks starting, completing or failing.
@@ -287,7 +288,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         name: str | None = None,
         info: dict[str, Any] | None = None,
         on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> SessionOpener:
         """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
 
@@ -422,7 +423,7 @@ class AsyncEvents(EventsBase):
         verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
         # `shell` is the driver that performs the network I/O, and `verbs` builds the client's requests. `after` is the

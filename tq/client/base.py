@@ -41,6 +41,7 @@ from tq.protocol.addresses import Address, AddressRotation
 from tq.protocol.event_filter import EventFilter
 from tq.protocol.outcomes import replace_surrogates
 from tq.system import Clock, Random, RealRandom
+from tq.util.seconds import Seconds
 
 if TYPE_CHECKING:
     from tq.net.tls import ClientTls
@@ -98,8 +99,8 @@ class ClientBase(Unpicklable):
         tls: bool | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
-        timeout: float = TIMEOUT_DEFAULT,
-        unreachable_timeout: float | None = None,
+        timeout: Seconds = TIMEOUT_DEFAULT,
+        unreachable_timeout: Seconds | None = None,
         name: str | None = None,
         middleware: Iterable[ClientMiddleware] = (),
         clock: Clock | None = None,

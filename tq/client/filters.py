@@ -12,6 +12,7 @@ from tq.errors import InvalidRequest
 from tq.model.enums import EVENT_KINDS
 from tq.protocol.event_filter import EventFilter
 from tq.system import Clock
+from tq.util.seconds import Seconds
 
 
 class Filters(TypedDict, total=False):
@@ -53,7 +54,7 @@ class Filters(TypedDict, total=False):
     created_until: Moment | None
     ended_since: Moment | None
     ended_until: Moment | None
-    older_than: float | None
+    older_than: Seconds | None
 
 
 class EventFilters(TypedDict, total=False):

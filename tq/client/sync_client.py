@@ -26,6 +26,7 @@ from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
 from tq.errors import TqError
+from tq.util.seconds import Seconds
 
 __all__ = ["TIMEOUT_DEFAULT", "Client", "Events", "Session", "brokers_default"]
 
@@ -252,7 +253,7 @@ class Client(ClientBase, OperationHost[Operations]):
         id: TaskId | None = None,
         *,
         after: tuple[int, int] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **only: Unpack[EventFilters],
     ) -> Events:
         """Subscribe to events, such as tasks starting, completing or failing.
@@ -285,7 +286,7 @@ class Client(ClientBase, OperationHost[Operations]):
         name: str | None = None,
         info: dict[str, Any] | None = None,
         on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Session:
         """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
 
@@ -389,7 +390,7 @@ class Events(EventsBase):
         verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
         """Subscribe to events, and wait until the broker has confirmed the subscription.

@@ -18,6 +18,7 @@ from tq.errors import InvalidRequest
 from tq.model import task_options as options
 from tq.model.cbor import INT_MAX, INT_MIN
 from tq.protocol.outcomes import replace_surrogates
+from tq.util.seconds import as_seconds
 
 Moment = datetime.datetime | float
 """An absolute time: a timezone-aware datetime or a Unix timestamp in seconds."""
@@ -126,8 +127,13 @@ def check_bool(field: str, value: Any) -> bool:
 
 
 def to_ms(field: str, seconds: Any, expected: str = SECONDS_FORMAT) -> int:
-    """Convert seconds to milliseconds, rounded. Raises ``InvalidRequest`` unless the value is a finite number."""
+    """Convert seconds to milliseconds, rounded. Raises ``InvalidRequest`` unless the value is a finite number.
+
+    A ``timedelta`` is valid too, unless ``expected`` describes something other than a duration.
+    """
     number = normalize_number(seconds)
+    if isinstance(number, datetime.timedelta) and expected is SECONDS_FORMAT:
+        number = as_seconds(number)
     # The comparison rejects NaN, infinity, and numbers that could overflow when they are multiplied.
     if isinstance(number, bool) or not isinstance(number, (int, float)) or not abs(number) < 1e300:
         raise InvalidRequest.of(field, seconds, f"must be {expected}")

@@ -31,6 +31,7 @@ from tq.testing.quiescence import QUIESCENCE_MS, waiting_without_timeout
 from tq.testing.runtime import SimRuntime
 from tq.testing.streams import StreamWait
 from tq.testing.time_skip import TimeSkip
+from tq.util.seconds import Seconds
 
 
 class SimulatedAsyncDriver(AsyncRunner):
@@ -124,7 +125,7 @@ class SimulatedAsyncClient(AsyncClient):
     ) -> None:
         self._sync_driver.close()
 
-    async def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
+    async def wait(self, id: TaskId, timeout: Seconds | None = None, *, min_index: int = 0) -> TaskInfo:
         """Wait for a task to finish, like ``tq.AsyncClient.wait``, skipping virtual time in which nothing happens.
 
         Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress, instead of waiting
@@ -144,8 +145,8 @@ class SimulatedAsyncClient(AsyncClient):
         *,
         name: str | None = None,
         after: int = 0,
-        wait: float | None = 0,
-        timeout: float | None = None,
+        wait: Seconds | None = 0,
+        timeout: Seconds | None = None,
     ) -> TaskValues:
         """Read a task's values like ``tq.AsyncClient.task_values``, skipping virtual time in which nothing happens."""
         effects = self._operations.task_values(id, name=name, after=after, wait=wait, timeout=timeout)
@@ -172,7 +173,7 @@ class SimulatedAsyncClient(AsyncClient):
         id: TaskId | None = None,
         *,
         after: tuple[int, int] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **only: Unpack[EventFilters],
     ) -> AsyncEvents:
         """Subscribe like ``tq.AsyncClient.events``.
@@ -187,7 +188,7 @@ class SimulatedAsyncEvents(AsyncEvents):
 
     def __init__(
         self, sync_driver: SimulatedDriver, driver: Any, operations: Operations, id: TaskId | None, after: tuple[int, int] | None,
-        timeout: float | None, only: EventFilters,
+        timeout: Seconds | None, only: EventFilters,
     ) -> None:  # fmt: skip
         """Subscribe like ``AsyncEvents``, which receives all arguments except ``sync_driver``.
 

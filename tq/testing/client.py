@@ -22,6 +22,7 @@ from tq.testing.history import HistoryRecorder
 from tq.testing.quiescence import waiting_without_timeout
 from tq.testing.runtime import SimRuntime
 from tq.testing.streams import StreamWait
+from tq.util.seconds import Seconds
 
 
 class SimulatedClient(Client):
@@ -52,7 +53,7 @@ class SimulatedClient(Client):
     def close(self) -> None:
         self.driver.close()
 
-    def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
+    def wait(self, id: TaskId, timeout: Seconds | None = None, *, min_index: int = 0) -> TaskInfo:
         """Wait for a task like ``tq.Client.wait``, but skip over virtual time in which nothing happens.
 
         Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress.
@@ -68,8 +69,8 @@ class SimulatedClient(Client):
         *,
         name: str | None = None,
         after: int = 0,
-        wait: float | None = 0,
-        timeout: float | None = None,
+        wait: Seconds | None = 0,
+        timeout: Seconds | None = None,
     ) -> TaskValues:
         """Read a task's values like ``tq.Client.task_values``, skipping virtual time in which nothing happens."""
         effects = self._operations.task_values(id, name=name, after=after, wait=wait, timeout=timeout)
@@ -109,7 +110,7 @@ class SimulatedClient(Client):
         id: TaskId | None = None,
         *,
         after: tuple[int, int] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **only: Unpack[EventFilters],
     ) -> SimulatedEvents:
         """Subscribe to events like ``tq.Client.events``, in virtual time.
@@ -128,7 +129,7 @@ class SimulatedEvents(Events):
         operations: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
         """Subscribe to the events of task ``id``, or of all tasks, that match the filters in ``only``.

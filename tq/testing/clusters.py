@@ -11,6 +11,7 @@ from tq.sim.checkers.replay import check_replay
 from tq.store.digest import state_digest
 from tq.testing.simulation import LEASE_DEFAULT, Simulation
 from tq.testing.worker import Worker
+from tq.util.seconds import Seconds
 
 SIZES = (1, 3, 5, 7)
 ELECTION_TIMEOUT_MS = 30_000
@@ -218,7 +219,7 @@ def cluster(
     size: int = 3,
     *,
     seed: int = 0,
-    lease: float = LEASE_DEFAULT,
+    lease: Seconds = LEASE_DEFAULT,
     start: datetime | None = None,
     check: bool = True,
     answers: Mapping[Any, Any] = {},

@@ -22,6 +22,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
+from tq.util.seconds import Seconds
 
 INLINE_TIMEOUT_S: Final = 30 * 86_400.0
 RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # For the retries of tasks that handlers submitted.
@@ -208,7 +209,7 @@ def _is_due_by(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
 def memory_broker(
     *,
     seed: int = 0,
-    lease: float = LEASE_DEFAULT,
+    lease: Seconds = LEASE_DEFAULT,
     start: datetime | None = None,
     check: bool = True,
     answers: Mapping[Any, Any] = {},

@@ -11,13 +11,14 @@ from typing import Any
 from tq._compat import renamed_parameters
 from tq.model.exported_history import ExportedHistory
 from tq.runtime.trio_order import fifo_scheduling
+from tq.util.seconds import Seconds, as_seconds
 from tq.worker.durable.dry_run import PATIENCE_S_DEFAULT, ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 
 @renamed_parameters(patience="call_timeout")
 def assert_replays(
-    app: Any, history: str | os.PathLike[str] | Mapping[str, Any], *, call_timeout: float = PATIENCE_S_DEFAULT
+    app: Any, history: str | os.PathLike[str] | Mapping[str, Any], *, call_timeout: Seconds = PATIENCE_S_DEFAULT
 ) -> None:
     """Check that an app's current code matches a task's exported step history.
 
@@ -43,6 +44,7 @@ def assert_replays(
             assert_replays(app, path)
         ```
     """
+    call_timeout = as_seconds(call_timeout)
     document = history if isinstance(history, Mapping) else json.loads(Path(history).read_bytes())
     loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
     # Make trio schedule coroutines first in, first out, as it does in a worker.

@@ -22,6 +22,7 @@ from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.promise_answers import UNANSWERED, PromiseCompleter
 from tq.testing.runtime import SimRuntime
 from tq.testing.worker import Worker
+from tq.util.seconds import Seconds, as_seconds
 
 if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
@@ -49,12 +50,13 @@ class Simulation:
         size: int,
         *,
         seed: int = 0,
-        lease: float = LEASE_DEFAULT,
+        lease: Seconds = LEASE_DEFAULT,
         start: datetime | None = None,
         check: bool = True,
         answers: Mapping[Any, Any] = {},
     ) -> None:
         """Create a simulation of ``size`` nodes. ``memory_broker`` describes the other arguments."""
+        lease = as_seconds(lease)
         if not LEASE_MIN <= lease <= 86_400:
             raise InvalidRequest.of("lease", lease, f"must be between {LEASE_MIN:g} and 86,400 seconds")
         if start is not None and start.tzinfo is None:
@@ -265,7 +267,7 @@ class Simulation:
         """The current virtual time, as a timezone-aware ``datetime``."""
         return self._start_time + timedelta(milliseconds=self._runtime.now_ms)
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Seconds) -> None:
         """Advance the virtual clock, and run everything that becomes due in that time.
 
         A ``def`` task runs in the caller's thread, so the clock can advance further until that task has returned or
@@ -277,11 +279,12 @@ class Simulation:
         Raises:
             InvalidRequest: ``seconds`` is negative, too large or not a number.
         """
+        seconds = as_seconds(seconds)
         if not isinstance(seconds, (int, float)) or not 0 <= seconds < 1e10:
             raise InvalidRequest.of("seconds", seconds, "must be a number, 0 or more")
         self._runtime.advance(seconds)
 
-    def run_until_idle(self, timeout: float = IDLE_TIMEOUT_S) -> None:
+    def run_until_idle(self, timeout: Seconds = IDLE_TIMEOUT_S) -> None:
         """Run the simulation until no task is running or ready for a worker. Tasks scheduled for later keep waiting.
 
         Args:
@@ -292,7 +295,7 @@ class Simulation:
         """
         self._drive(self._is_idle, timeout, "idle")
 
-    def run_until_done(self, timeout: float = 10 * IDLE_TIMEOUT_S) -> None:
+    def run_until_done(self, timeout: Seconds = 10 * IDLE_TIMEOUT_S) -> None:
         """Run the simulation until all tasks have finished, advancing the clock through delays and retries.
 
         Open promises that no task is waiting for are ignored.
@@ -310,8 +313,9 @@ class Simulation:
         """The exception objects that tasks have raised, as ``(task ID, exception)`` pairs, oldest first."""
         return list(self._runtime.errors)
 
-    def _drive(self, is_done: Callable[[], bool], timeout: float, goal: str) -> None:
+    def _drive(self, is_done: Callable[[], bool], timeout: Seconds, goal: str) -> None:
         """Advance the simulation until ``is_done``, or raise a ``WaitTimeout`` that describes the unfinished tasks."""
+        timeout = as_seconds(timeout)
         if not self._runtime.drive(is_done, timeout):
             counts = {
                 state.name.lower(): count

@@ -22,6 +22,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.testing.quiescence import BACKGROUND_TIMERS, WaitMonitor
 from tq.testing.runtime import SimRuntime
+from tq.util.seconds import Seconds, as_optional_seconds
 
 POLLS_BEFORE_SKIP: Final = 2  # Short waits behave exactly like real ones.
 
@@ -38,7 +39,7 @@ def wait_with_skips(
     runtime: SimRuntime,
     operation: Operation[T],
     id: TaskId,
-    timeout: float | None,
+    timeout: Seconds | None,
     values_after: int | None = None,
 ) -> Operation[T]:
     """Run a client's wait for a task, and skip over periods of virtual time in which no timer is due.
@@ -46,6 +47,7 @@ def wait_with_skips(
     Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress. With ``values_after``,
     a skip also ends when the task has a stored value with a higher version.
     """
+    timeout = as_optional_seconds(timeout)
     raw = to_bytes("id", id)
 
     def is_done() -> bool:
@@ -60,7 +62,7 @@ def _wait(
     runtime: SimRuntime,
     operation: Operation[T],
     is_done: Callable[[], bool],
-    timeout: float | None,
+    timeout: Seconds | None,
 ) -> Operation[T]:
     """Run a client's wait for a task, and skip the virtual time in which nothing would happen, until ``is_done``.
 

@@ -19,6 +19,7 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
 from tq.util.interrupt_safe import Event
+from tq.util.seconds import Seconds, as_seconds
 from tq.worker import durable
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
@@ -163,7 +164,7 @@ class Context(AttemptState):
         """
         return self.step_log is not None and self.step_log.is_rerun
 
-    def wait_cancelled(self, timeout: float) -> bool:
+    def wait_cancelled(self, timeout: Seconds) -> bool:
         """Block the calling thread until ``cancelled`` is set or the timeout elapses.
 
         Use it in place of ``time.sleep``, which a cancellation cannot interrupt. Do not call it in an ``async def``
@@ -175,6 +176,7 @@ class Context(AttemptState):
         Returns:
             True if the function should stop, or False if the timeout elapsed first.
         """
+        timeout = as_seconds(timeout)
         event = self._cancel_event
         if event is None:
             event = self._cancel_event = Event()

@@ -47,7 +47,7 @@ def test_invalid_options_are_rejected(wrong: dict[str, object]) -> None:
 
 
 def test_advance_validates_seconds() -> None:
-    for wrong in (-1, timedelta(seconds=1)):
+    for wrong in (-1, timedelta(seconds=-1), "1"):
         with memory_broker() as broker, pytest.raises(InvalidRequest, match="0 or more"):
             broker.advance(wrong)  # type: ignore[arg-type]
 

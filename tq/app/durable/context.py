@@ -11,6 +11,7 @@ from tq import limits
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
 from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
+from tq.util.seconds import Seconds
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
 
@@ -58,7 +59,7 @@ def step_log_for_marker(call: str) -> StepLog | None:
     return context.ensure_step_log()
 
 
-def to_timeout_ms(timeout: float | None) -> int | None:
+def to_timeout_ms(timeout: Seconds | None) -> int | None:
     """Convert an optional timeout from seconds to milliseconds. Raises ``InvalidRequest``."""
     return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
 

@@ -12,6 +12,7 @@ from tq.app.effects import Effects
 from tq.app.interfaces import AppInterface
 from tq.app.workflows.nodes import Nodes
 from tq.client.models import Submitted, TaskInfo
+from tq.util.seconds import Seconds
 
 
 class HandleInterface(Protocol):
@@ -26,9 +27,9 @@ class HandleInterface(Protocol):
     @property
     def definition(self) -> Definition | None: ...
 
-    def result(self, timeout: float | None = None) -> object: ...
+    def result(self, timeout: Seconds | None = None) -> object: ...
 
-    async def aresult(self, timeout: float | None = None) -> object: ...
+    async def aresult(self, timeout: Seconds | None = None) -> object: ...
 
     def result_from(self, info: TaskInfo) -> Effects[object]: ...
 

@@ -37,6 +37,7 @@ from tq.client.sync_client import Client
 from tq.errors import NotInHandler, Unsupported, WaitTimeout
 from tq.model import signal_record
 from tq.model.task_spec import JSON
+from tq.util.seconds import Seconds
 from tq.worker.context import Context
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL
 from tq.worker.durable.continuation import must_hold_signal
@@ -55,7 +56,7 @@ class _Arrival(NamedTuple):
     value: Any
 
 
-def receive(signal: SignalInterface, timeout: float | None) -> Effects[Any]:
+def receive(signal: SignalInterface, timeout: Seconds | None) -> Effects[Any]:
     """Return the value that this call received in an earlier run, or else wait for the next signal.
 
     A signal waits in the task's mailbox on the broker. The wait only reserves the signal, which hides it from the

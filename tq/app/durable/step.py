@@ -31,6 +31,7 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
+from tq.util.seconds import Seconds
 from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT, Context, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
@@ -56,7 +57,7 @@ class _BaseStep(Generic[P, R]):
         name: str | None = None,
         second_key: bytes = b"",
         retry: Retry | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         limits: Sequence[Limit] | None = None,
     ) -> None:
         """Wrap ``function``. The options are those of ``step``.
@@ -355,7 +356,7 @@ def step(
     key: StepKey | None = None,
     name: str | None = None,
     retry: Retry | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     limits: Sequence[Limit] | None = None,
 ) -> UndoStepDecorator[P]: ...
 
@@ -366,7 +367,7 @@ def step(
     key: StepKey | None = None,
     name: str | None = None,
     retry: Retry | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     limits: Sequence[Limit] | None = None,
 ) -> StepDecorator: ...
 
@@ -379,7 +380,7 @@ def step(
     undo: BoundTask[..., Any] | None = None,
     name: str | None = None,
     retry: Retry | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     limits: Sequence[Limit] | None = None,
 ) -> Any:
     """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.

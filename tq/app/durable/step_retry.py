@@ -34,6 +34,7 @@ from tq.client.validation import duration_ms
 from tq.model import step_record
 from tq.model.enums import FAIL
 from tq.model.step_record import Kind
+from tq.util.seconds import Seconds
 from tq.worker.attempts.outcomes import outcome_of_error
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
@@ -47,7 +48,7 @@ class TryPolicy:
     timeout_ms: int | None
 
     @classmethod
-    def from_options(cls, retry: Retry | None, timeout: float | None) -> TryPolicy:
+    def from_options(cls, retry: Retry | None, timeout: Seconds | None) -> TryPolicy:
         """Validate the options of ``step``. Raises ``InvalidRequest``."""
         if retry is not None:
             encode_retry(retry)  # This validates the policy.

@@ -23,6 +23,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import FINAL_STATE_NAMES, NO_FAILURE, PURGED, Reason
+from tq.util.seconds import Seconds
 from tq.worker.context import waiting_for_tasks
 
 R = TypeVar("R")
@@ -70,7 +71,7 @@ class WorkflowHandle(TaskHandle[R]):
         _factory, (owner, submitted) = super().__reduce__()
         return _handle_of, (type(self), owner, submitted, self.steps, self._error_handlers)
 
-    def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+    def cancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks, including its ``on_failure`` tasks.
 
         If the workflow is a group or ends in one, "the last task" below means that group.
@@ -90,7 +91,7 @@ class WorkflowHandle(TaskHandle[R]):
         # The call above has cancelled the tasks. Repeating that for the last one is harmless, and waits for its state.
         return super().cancel(wait=wait, grace=grace)
 
-    async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+    async def acancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks from a coroutine. See ``cancel``."""
         await self.app.acall(Client.cancel_many, self._ids_to_cancel(), grace=grace)
         # The call above has cancelled the tasks. Repeating that for the last one is harmless, and waits for its state.
@@ -103,7 +104,7 @@ class WorkflowHandle(TaskHandle[R]):
         """
         return [handle.id for handle in (*self._error_handlers, *reversed(self.steps))]
 
-    def retry(self, *, delay: float = 0) -> str:
+    def retry(self, *, delay: Seconds = 0) -> str:
         """Resume the workflow from the task that failed or was cancelled. Completed tasks do not run again.
 
         Args:
@@ -119,11 +120,11 @@ class WorkflowHandle(TaskHandle[R]):
         """
         return run_effects(self._retry_steps(delay))
 
-    async def aretry(self, *, delay: float = 0) -> str:
+    async def aretry(self, *, delay: Seconds = 0) -> str:
         """Resume a failed or cancelled workflow from a coroutine. See ``retry``."""
         return await arun_effects(self._retry_steps(delay))
 
-    def _retry_steps(self, delay: float) -> Effects[str]:
+    def _retry_steps(self, delay: Seconds) -> Effects[str]:
         """Retry each task or group of the chain in order, and return the new state of the last one.
 
         The order matters, because a task can resume only after the previous one. ``delay`` applies only to the first
@@ -152,7 +153,7 @@ class WorkflowHandle(TaskHandle[R]):
         info = yield from client_call(self.app, Client.get, self.id)
         return info.state
 
-    def result(self, timeout: float | None = None) -> R:
+    def result(self, timeout: Seconds | None = None) -> R:
         """Wait for the workflow to finish, and return the result of its last task.
 
         For a group, the result is the list of its members' results. See ``GroupHandle.results``.
@@ -165,7 +166,7 @@ class WorkflowHandle(TaskHandle[R]):
         """
         return super().result(timeout)
 
-    def result_here(self, timeout: float | None) -> R:
+    def result_here(self, timeout: Seconds | None) -> R:
         """Block the calling thread until the workflow has finished, and return its result.
 
         Unlike ``result``, this never suspends a calling durable task, which therefore keeps its worker slot.
@@ -174,7 +175,7 @@ class WorkflowHandle(TaskHandle[R]):
         with waiting_for_tasks():
             return run_effects(self._fetch_result(timeout))
 
-    async def aresult_here(self, timeout: float | None) -> R:
+    async def aresult_here(self, timeout: Seconds | None) -> R:
         """Wait in the calling coroutine until the workflow has finished, and return its result.
 
         Unlike ``aresult``, this never suspends a calling durable task, which therefore keeps its worker slot.
@@ -183,7 +184,7 @@ class WorkflowHandle(TaskHandle[R]):
         with waiting_for_tasks():
             return await arun_effects(self._fetch_result(timeout))
 
-    def _fetch_result(self, timeout: float | None) -> Effects[R]:
+    def _fetch_result(self, timeout: Seconds | None) -> Effects[R]:
         """Wait for the workflow's last task or group, and return its result.
 
         This generator yields its client calls, so that both blocking and async callers can perform them.
@@ -192,7 +193,7 @@ class WorkflowHandle(TaskHandle[R]):
         info = yield from client_call(self.app, Client.wait, self.id, timeout)
         return (yield from self.result_from(info, timeout))
 
-    def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
+    def result_from(self, info: TaskInfo, timeout: Seconds | None = None) -> Effects[R]:
         """Return the result of a finished workflow. ``info`` is the status of the workflow's last task.
 
         If the last task was skipped because an earlier task failed, raise the earlier task's error. ``timeout`` is
@@ -265,12 +266,12 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return self._failed
 
     @overload
-    def results(self, timeout: float | None = None, *, failed: Literal["stop", "skip"] | None = None) -> list[T]: ...
+    def results(self, timeout: Seconds | None = None, *, failed: Literal["stop", "skip"] | None = None) -> list[T]: ...
 
     @overload
-    def results(self, timeout: float | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
+    def results(self, timeout: Seconds | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
 
-    def results(self, timeout: float | None = None, *, failed: str | None = None) -> Any:
+    def results(self, timeout: Seconds | None = None, *, failed: str | None = None) -> Any:
         """Wait for all members to finish, and return their results in the order of the calls.
 
         Args:
@@ -290,13 +291,13 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     @overload
     async def aresults(
-        self, timeout: float | None = None, *, failed: Literal["stop", "skip"] | None = None
+        self, timeout: Seconds | None = None, *, failed: Literal["stop", "skip"] | None = None
     ) -> list[T]: ...
 
     @overload
-    async def aresults(self, timeout: float | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
+    async def aresults(self, timeout: Seconds | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
 
-    async def aresults(self, timeout: float | None = None, *, failed: str | None = None) -> Any:
+    async def aresults(self, timeout: Seconds | None = None, *, failed: str | None = None) -> Any:
         """Wait for the members' results from a coroutine. See ``results``."""
         return await self._with_failure_policy(failed).aresult(timeout)
 
@@ -320,7 +321,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Fetch the number of members in each state from a coroutine. See ``progress``."""
         return await self.app.acall(Client.group, self.id)
 
-    def retry_failed(self, *, delay: float = 0) -> str:
+    def retry_failed(self, *, delay: Seconds = 0) -> str:
         """Retry the members that finished unsuccessfully, such as dead or cancelled tasks.
 
         A dependent task that was skipped because such a member did not complete goes back to waiting for its
@@ -338,12 +339,12 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """
         return self.retry(delay=delay)
 
-    async def aretry_failed(self, *, delay: float = 0) -> str:
+    async def aretry_failed(self, *, delay: Seconds = 0) -> str:
         """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
         # Retrying a group retries only its failed members, so this is another name for ``aretry``.
         return await self.aretry(delay=delay)
 
-    def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[list[T]]:
+    def result_from(self, info: TaskInfo, timeout: Seconds | None = None) -> Effects[list[T]]:
         """Return the results of the finished group's members. With ``failed="stop"``, raise the first failure."""
         if not info.ended:
             raise WaitTimeout(f"group {self.id} has not finished yet")
@@ -358,7 +359,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
             )
         return (yield from self._collect_results(self.id, timeout))
 
-    def _collect_results(self, group_id: str, timeout: float | None) -> Effects[list[Any]]:
+    def _collect_results(self, group_id: str, timeout: Seconds | None) -> Effects[list[Any]]:
         """Fetch a group's members page by page, and return one result per call, with a list for each nested group.
 
         Intermediate tasks of a member's chain are left out. Failed members are skipped, kept as errors or raised,

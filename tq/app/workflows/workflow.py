@@ -43,6 +43,7 @@ from tq.client.models import Submitted
 from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest, RemoteError
+from tq.util.seconds import Seconds
 from tq.worker.attempts.own_group import AttemptRef
 
 P = ParamSpec("P")
@@ -222,7 +223,7 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
         """Submit the workflow and wait for its result, as in ``await add.task(2, 2)``. See ``aresult``."""
         return self.aresult().__await__()
 
-    async def aresult(self, timeout: float | None = None) -> R_co:
+    async def aresult(self, timeout: Seconds | None = None) -> R_co:
         """Submit the workflow and wait for its result, from a coroutine.
 
         Inside a task, this is a durable wait. A long wait suspends the calling task and frees its worker slot, and a
@@ -247,7 +248,7 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
         result: R_co = await asubmit_and_wait(self, timeout)
         return result
 
-    def result(self, timeout: float | None = None) -> R_co:
+    def result(self, timeout: Seconds | None = None) -> R_co:
         """Submit the workflow and wait up to ``timeout`` seconds for its result.
 
         This is the form of ``aresult`` for ``def`` functions, with the same result and exceptions.

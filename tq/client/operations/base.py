@@ -13,6 +13,7 @@ from tq.client.limit_offers import LimitOffers, accepts_offers
 from tq.client.task_records import TaskSpec
 from tq.client.validation import check_integer, check_text, to_ms
 from tq.system import Clock, Random
+from tq.util.seconds import Seconds
 
 
 class BaseOperations:
@@ -40,7 +41,7 @@ class BaseOperations:
         view.ids = KeyedIdGenerator(check_text("key", key))
         return view
 
-    def deadline_ms(self, timeout: float | None) -> int:
+    def deadline_ms(self, timeout: Seconds | None) -> int:
         """Return the monotonic deadline for a request that starts now.
 
         ``timeout`` is in seconds, and None means the client's default. A negative value counts as 0, so that callers
@@ -49,7 +50,7 @@ class BaseOperations:
         wait_ms = self.timeout_ms if timeout is None else max(0, to_ms("timeout", timeout))
         return self.clock.monotonic_ms() + wait_ms
 
-    def request(self, make_request: RequestFactory, reply_type: type[R], timeout: float | None) -> Operation[R]:
+    def request(self, make_request: RequestFactory, reply_type: type[R], timeout: Seconds | None) -> Operation[R]:
         """Send one request, and return its reply after checking that it has the expected type."""
         reply = yield SendRequest(make_request, self.deadline_ms(timeout))
         return expect_reply(reply, reply_type)

@@ -21,6 +21,7 @@ from tq.client.validation import Moment, absolute_ms, check_integer, check_text,
 from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
 from tq.model.enums import JOB_OPERATIONS
 from tq.protocol import messages as m
+from tq.util.seconds import Seconds
 
 POLL_MS_MIN: Final = 50
 POLL_MS_MAX: Final = 1_000
@@ -35,10 +36,10 @@ class BulkOperations(BaseOperations):
         self,
         *,
         limit: int | None = None,
-        delay: float = 0,
+        delay: Seconds = 0,
         as_of: Moment | None = None,
         progress: ProgressCallback | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **filter: Unpack[Filters],
     ) -> Operation[Job]:
         """Retry all dead, cancelled, expired or skipped tasks that match a filter, and wait until that is done.
@@ -75,7 +76,7 @@ class BulkOperations(BaseOperations):
         limit: int | None = None,
         as_of: Moment | None = None,
         progress: ProgressCallback | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **filter: Unpack[Filters],
     ) -> Operation[Job]:
         """Permanently delete all finished tasks that match a filter, and wait until that is done.
@@ -103,10 +104,10 @@ class BulkOperations(BaseOperations):
         self,
         *,
         limit: int | None = None,
-        grace: float | None = None,
+        grace: Seconds | None = None,
         as_of: Moment | None = None,
         progress: ProgressCallback | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **filter: Unpack[Filters],
     ) -> Operation[Job]:
         """Cancel all unfinished tasks that match a filter, newest first, and wait until all have been processed.
@@ -138,7 +139,7 @@ class BulkOperations(BaseOperations):
         verb: Literal["retry", "purge", "cancel"],
         *,
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         **filter: Unpack[Filters],
     ) -> Operation[DryRun]:
         """Preview ``retry_where``, ``purge_where`` or ``cancel_where`` without changing anything.
@@ -173,7 +174,7 @@ class BulkOperations(BaseOperations):
         # Brokers of 0.1.0 have no dry run at all, so the client counts the matching tasks itself.
         return (yield from legacy_jobs.count_matching(self, verb, wire_filter, max_tasks))
 
-    def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Operation[ListOf[Job]]:
+    def jobs(self, *, limit: int = 100, timeout: Seconds | None = None) -> Operation[ListOf[Job]]:
         """Return the running bulk operations, followed by the finished ones, newest first.
 
         Args:
@@ -196,7 +197,7 @@ class BulkOperations(BaseOperations):
             if cursor is None or len(jobs) >= limit:
                 return jobs[:limit]
 
-    def get_job(self, id: TaskId, *, timeout: float | None = None) -> Operation[Job]:
+    def get_job(self, id: TaskId, *, timeout: Seconds | None = None) -> Operation[Job]:
         """Return the progress or outcome of a bulk operation.
 
         Args:
@@ -212,7 +213,7 @@ class BulkOperations(BaseOperations):
             raise NotFound(f"there is no bulk operation {to_text(raw)}. Run `tq jobs` to see the recent ones.")
         return decode.job(reply.jobs[0])
 
-    def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Operation[Job]:
+    def stop_job(self, id: TaskId, *, timeout: Seconds | None = None) -> Operation[Job]:
         """Stop a bulk operation. The changes that it has already made are not rolled back.
 
         Args:
@@ -238,7 +239,7 @@ class BulkOperations(BaseOperations):
         delay_ms: int,
         as_of: Moment | None,
         progress: ProgressCallback | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         filter: Filters,
     ) -> Operation[Job]:
         """Start a bulk operation (a job) on the broker, poll until it finishes, and return its final status.

@@ -24,6 +24,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.protocol import messages as m
+from tq.util.seconds import Seconds
 
 TRANSFER_POLL_MS = 50
 TRANSFER_TIMEOUT_MS = 5_000  # Long enough for several elections.
@@ -33,7 +34,7 @@ class ClusterOperations(BaseOperations):
     """The client methods for cluster administration."""
 
     def queues(
-        self, *, name: str | None = None, min_index: int = 0, timeout: float | None = None
+        self, *, name: str | None = None, min_index: int = 0, timeout: Seconds | None = None
     ) -> Operation[list[QueueInfo]]:
         """Return the task counts and settings of every queue that has tasks or settings.
 
@@ -57,7 +58,7 @@ class ClusterOperations(BaseOperations):
             reply = yield from read(None)
         return [decode.queue_info(row) for row in reply.queues if name in (None, row["name"])]
 
-    def workers(self, *, timeout: float | None = None) -> Operation[list[WorkerInfo]]:
+    def workers(self, *, timeout: Seconds | None = None) -> Operation[list[WorkerInfo]]:
         """Return the open worker sessions.
 
         Args:
@@ -66,7 +67,7 @@ class ClusterOperations(BaseOperations):
         reply = yield from self.request(m.Workers, m.WorkersReply, timeout)
         return [decode.worker_info(row) for row in reply.workers]
 
-    def drain_worker(self, worker: str, *, timeout: float | None = None) -> Operation[list[str]]:
+    def drain_worker(self, worker: str, *, timeout: Seconds | None = None) -> Operation[list[str]]:
         """Ask a worker to shut down gracefully: stop claiming tasks, finish the running ones and exit.
 
         The worker receives the request with its next heartbeat. This call does not wait for it to exit.
@@ -87,7 +88,7 @@ class ClusterOperations(BaseOperations):
             raise NotFound(f"no worker {name} is connected. Run `tq workers` to see the connected workers.")
         return [to_text(session) for session in reply.sessions]
 
-    def stats(self, *, timeout: float | None = None) -> Operation[dict[str, Any]]:
+    def stats(self, *, timeout: Seconds | None = None) -> Operation[dict[str, Any]]:
         """Return the counters and gauges of the broker node that serves the request.
 
         Args:
@@ -95,7 +96,7 @@ class ClusterOperations(BaseOperations):
         """
         return (yield from self.request(m.Stats, m.StatsReply, timeout)).stats
 
-    def failures(self, *, timeout: float | None = None) -> Operation[list[FailureGroup]]:
+    def failures(self, *, timeout: Seconds | None = None) -> Operation[list[FailureGroup]]:
         """Return failures grouped by queue, task type, error class and location, with the most dead tasks first.
 
         To retry or purge one group, pass its ``queue``, ``type``, ``error`` and ``place`` to ``retry_where`` or
@@ -114,7 +115,7 @@ class ClusterOperations(BaseOperations):
         return [decode.failure_group(row) for row in reply.failures]
 
     def history(
-        self, *, day: bool = False, queue: str | None = None, timeout: float | None = None
+        self, *, day: bool = False, queue: str | None = None, timeout: Seconds | None = None
     ) -> Operation[History]:
         """Return time series of submitted, completed and failed tasks for the last hour or day.
 
@@ -126,7 +127,7 @@ class ClusterOperations(BaseOperations):
         reply = yield from self.request(lambda rid: m.History(rid, day, queue), m.HistoryReply, timeout)
         return decode.history(reply.history)
 
-    def cluster_status(self, *, timeout: float | None = None) -> Operation[dict[str, Any]]:
+    def cluster_status(self, *, timeout: Seconds | None = None) -> Operation[dict[str, Any]]:
         """Return the cluster's leader, replication progress and fault tolerance, as seen by the connected node.
 
         Args:
@@ -139,7 +140,7 @@ class ClusterOperations(BaseOperations):
         """
         return (yield from self.request(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
 
-    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> Operation[str]:
+    def transfer_leadership(self, to: str | None = None, *, timeout: Seconds | None = None) -> Operation[str]:
         """Transfer leadership to another node, and wait up to 5 seconds for it to take over.
 
         Args:
@@ -174,7 +175,7 @@ class ClusterOperations(BaseOperations):
             yield Pause(TRANSFER_POLL_MS)
 
     def replace_node(
-        self, node: str, incarnation: bytes | None, *, timeout: float | None = None
+        self, node: str, incarnation: bytes | None, *, timeout: Seconds | None = None
     ) -> Operation[dict[str, Any]]:
         """Let a node that has lost its data rejoin the cluster with a new data directory. The node must be stopped.
 
@@ -196,7 +197,7 @@ class ClusterOperations(BaseOperations):
         arguments = {"node": check_text("node", node), "incarnation": incarnation}
         return (yield from self._change_cluster("replace", arguments, timeout))
 
-    def add_node(self, node: str, *, timeout: float | None = None) -> Operation[None]:
+    def add_node(self, node: str, *, timeout: Seconds | None = None) -> Operation[None]:
         """Add a node to the cluster. Its broker must already be running and waiting to join.
 
         The node joins as a non-voting follower. It becomes a voter once it has caught up, provided that the number of
@@ -213,7 +214,7 @@ class ClusterOperations(BaseOperations):
         """
         yield from self._change_cluster("add", {"node": check_text("node", node)}, timeout)
 
-    def remove_node(self, node: str, *, timeout: float | None = None) -> Operation[None]:
+    def remove_node(self, node: str, *, timeout: Seconds | None = None) -> Operation[None]:
         """Start removing a node from the cluster.
 
         If another node is available to replace it, the replacement becomes a voter before the removal.
@@ -231,7 +232,7 @@ class ClusterOperations(BaseOperations):
         yield from self._change_cluster("remove", {"node": check_text("node", node)}, timeout)
 
     def plan_nodes(
-        self, *, add: Sequence[str] = (), remove: Sequence[str] = (), timeout: float | None = None
+        self, *, add: Sequence[str] = (), remove: Sequence[str] = (), timeout: Seconds | None = None
     ) -> Operation[dict[str, Any]]:
         """Preview the effect of adding and removing nodes, without changing the cluster.
 
@@ -251,7 +252,7 @@ class ClusterOperations(BaseOperations):
         return (yield from self._change_cluster("plan", arguments, timeout))
 
     def _change_cluster(
-        self, change: str, arguments: dict[str, Any], timeout: float | None
+        self, change: str, arguments: dict[str, Any], timeout: Seconds | None
     ) -> Operation[dict[str, Any]]:
         """Send a membership request, and return the broker's response."""
         reply = yield from self.request(
@@ -260,7 +261,7 @@ class ClusterOperations(BaseOperations):
         return reply.answer
 
     def read_backup(
-        self, backup: bytes | None = None, offset: int = 0, *, min_index: int = 0, timeout: float | None = None
+        self, backup: bytes | None = None, offset: int = 0, *, min_index: int = 0, timeout: Seconds | None = None
     ) -> Operation[BackupPart]:
         """Start a backup or read its next chunk. Most users run ``tq backup``, which calls this method.
 

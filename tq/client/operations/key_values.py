@@ -15,8 +15,9 @@ from tq.client.operations.base import BaseOperations
 from tq.client.validation import as_bytes, check_integer, check_list, check_text, check_texts, duration_ms
 from tq.errors import InvalidRequest, Unsupported
 from tq.protocol import messages as m
+from tq.util.seconds import Seconds
 
-KeyValueChange = tuple[str, str, bytes | str | None, float] | tuple[Literal["set"], str, bytes | str, float, int]
+KeyValueChange = tuple[str, str, bytes | str | None, Seconds] | tuple[Literal["set"], str, bytes | str, Seconds, int]
 CHANGES: Final = ("set", "remove", "keep", "count")
 MESSAGES_FORMAT: Final = "a list of (topic, key, data)"
 TOPICS_FORMAT: Final = "a list of (topic, key), where a key of None matches all keys"
@@ -28,7 +29,7 @@ CHANGES_FORMAT: Final = (
 class KeyValueOperations(BaseOperations):
     """The client methods for publish/subscribe and the key-value store."""
 
-    def publish(self, messages: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
+    def publish(self, messages: Iterable[tuple[str, str, bytes]], *, timeout: Seconds | None = None) -> Operation[int]:
         """Publish messages to the current subscribers (see ``subscribe``). Messages are not stored and can be lost.
 
         Args:
@@ -49,9 +50,9 @@ class KeyValueOperations(BaseOperations):
         subscriber: TaskId,
         topics: Iterable[tuple[str, str | None]],
         after: int = 0,
-        wait: float = 0,
+        wait: Seconds = 0,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[MessageBatch]:
         """Subscribe to topics, and return the messages published with ``publish`` since the previous call.
 
@@ -84,7 +85,7 @@ class KeyValueOperations(BaseOperations):
         self,
         changes: Iterable[KeyValueChange],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[list[int]]:
         """Write to the broker's replicated key-value store, whose entries expire.
 
@@ -138,7 +139,7 @@ class KeyValueOperations(BaseOperations):
         return (yield from self.request(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
 
     def get_key_values(
-        self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
+        self, keys: Sequence[str], *, after: int = 0, wait: Seconds = 0, timeout: Seconds | None = None
     ) -> Operation[tuple[int, list[bytes | None]]]:
         """Read values from the broker's key-value store (see ``update_key_values``), optionally waiting for a change.
 
@@ -170,7 +171,7 @@ class KeyValueOperations(BaseOperations):
     # Middleware receives an operation's name, so each old name is an operation of its own. The warning skips the
     # client's method, which calls the operation.
 
-    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
+    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: Seconds | None = None) -> Operation[int]:
         """Deprecated. Use ``publish`` instead."""
         warn_renamed("tell", "publish", depth=2)
         return self.publish(words, timeout=timeout)
@@ -180,21 +181,23 @@ class KeyValueOperations(BaseOperations):
         ear: TaskId,
         topics: Iterable[tuple[str, str | None]],
         after: int = 0,
-        wait: float = 0,
+        wait: Seconds = 0,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[MessageBatch]:
         """Deprecated. Use ``subscribe`` instead."""
         warn_renamed("hear", "subscribe", depth=2)
         return self.subscribe(ear, topics, after, wait, timeout=timeout)
 
-    def change_notes(self, changes: Iterable[KeyValueChange], *, timeout: float | None = None) -> Operation[list[int]]:
+    def change_notes(
+        self, changes: Iterable[KeyValueChange], *, timeout: Seconds | None = None
+    ) -> Operation[list[int]]:
         """Deprecated. Use ``update_key_values`` instead."""
         warn_renamed("change_notes", "update_key_values", depth=2)
         return self.update_key_values(changes, timeout=timeout)
 
     def notes(
-        self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
+        self, keys: Sequence[str], *, after: int = 0, wait: Seconds = 0, timeout: Seconds | None = None
     ) -> Operation[tuple[int, list[bytes | None]]]:
         """Deprecated. Use ``get_key_values`` instead."""
         warn_renamed("notes", "get_key_values", depth=2)

@@ -16,6 +16,7 @@ from tq.model import rates
 from tq.model.admin_options import QUEUE
 from tq.model.task_options import Field
 from tq.protocol import messages as m
+from tq.util.seconds import Seconds
 
 
 class Unset(enum.Enum):
@@ -31,7 +32,7 @@ class QueueOperations(BaseOperations):
     """The client methods that change queue settings."""
 
     def pause(
-        self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
+        self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: Seconds | None = None
     ) -> Operation[QueueSettings]:
         """Pause a queue, so that none of its tasks start until you call ``resume``.
 
@@ -50,7 +51,7 @@ class QueueOperations(BaseOperations):
             queue, {"paused": True, "reason": None if reason is None else sanitize_text("reason", reason)}, by, timeout
         )
 
-    def resume(self, queue: str, *, by: str | None = None, timeout: float | None = None) -> Operation[QueueSettings]:
+    def resume(self, queue: str, *, by: str | None = None, timeout: Seconds | None = None) -> Operation[QueueSettings]:
         """Resume a paused queue. Idle workers receive its tasks immediately.
 
         Args:
@@ -68,19 +69,19 @@ class QueueOperations(BaseOperations):
         queue: str,
         *,
         max_length: int | Unset | None = UNSET,
-        timeout: float | Unset | None = UNSET,
-        expires_in: float | Unset | None = UNSET,
-        result_ttl: float | Unset | None = UNSET,
+        timeout: Seconds | Unset | None = UNSET,
+        expires_in: Seconds | Unset | None = UNSET,
+        result_ttl: Seconds | Unset | None = UNSET,
         retry: Retry | Unset | None = UNSET,
-        finished_keep: float | Unset | None = UNSET,
-        dead_keep: float | Unset | None = UNSET,
+        finished_keep: Seconds | Unset | None = UNSET,
+        dead_keep: Seconds | Unset | None = UNSET,
         rate: str | Unset | None = UNSET,
         concurrency: int | Unset | None = UNSET,
         key_rate: str | Unset | None = UNSET,
         key_concurrency: int | Unset | None = UNSET,
-        wait_max: float | Unset | None = UNSET,
+        wait_max: Seconds | Unset | None = UNSET,
         by: str | None = None,
-        request_timeout: float | None = None,
+        request_timeout: Seconds | None = None,
     ) -> Operation[QueueSettings]:
         """Change a queue's limits, retention periods and task defaults.
 
@@ -140,7 +141,7 @@ class QueueOperations(BaseOperations):
         return self._set_queue(queue, changes, by, request_timeout)
 
     def _set_queue(
-        self, queue: str, changes: dict[str, Any], by: str | None, timeout: float | None
+        self, queue: str, changes: dict[str, Any], by: str | None, timeout: Seconds | None
     ) -> Operation[QueueSettings]:
         """Send changes that are already in the wire format, and return the queue's new settings.
 

@@ -48,6 +48,7 @@ from tq.protocol.outcomes import (
     estimate_size,
     is_valid_content_type,
 )
+from tq.util.seconds import Seconds
 
 TASKS_FORMAT: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
 
@@ -101,7 +102,7 @@ class SessionOperations:
 
     # ---- Lifecycle -----------------------------------------------------------------------------------
 
-    def open(self, info: dict[str, Any], timeout: float | None) -> Operation[None]:
+    def open(self, info: dict[str, Any], timeout: Seconds | None) -> Operation[None]:
         """Register the session with the broker, and install the cancellation callback."""
         try:
             if self._on_cancel is not None:
@@ -121,7 +122,7 @@ class SessionOperations:
         with CallbackGuard():
             self._on_cancel([CancelRequest.of(row) for row in rows])
 
-    def close(self, *, timeout: float | None = None) -> Operation[None]:
+    def close(self, *, timeout: Seconds | None = None) -> Operation[None]:
         """Close the session and return its tasks to their queues immediately, without counting an attempt.
 
         Calling this again has no effect.
@@ -142,7 +143,7 @@ class SessionOperations:
         tasks: Iterable[HeldTask] | None = None,
         *,
         stats: dict[str, Any] | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[Beat]:
         """Keep the session alive and renew its leases. Call this every ``heartbeat_every`` seconds.
 
@@ -180,11 +181,11 @@ class SessionOperations:
     def claim(
         self,
         max_n: int = 1,
-        wait: float = 0,
+        wait: Seconds = 0,
         *,
         queues: Sequence[str] = (),
         seq: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[list[Grant]]:
         """Lease tasks to run. A session must have only one claim in progress at a time.
 
@@ -231,7 +232,7 @@ class SessionOperations:
     # ---- Schedules, progress and checkpoints ---------------------------------------------------------
 
     def declare_crons(
-        self, crons: Sequence[CronSpec], *, timeout: float | None = None
+        self, crons: Sequence[CronSpec], *, timeout: Seconds | None = None
     ) -> Operation[list[TqError | None]]:
         """Declare the schedules that this worker's code defines.
 
@@ -255,7 +256,7 @@ class SessionOperations:
         total: float | None = None,
         note: str | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[None]:
         """Report a running task's progress, which appears in ``TaskInfo.progress``.
 
@@ -276,7 +277,7 @@ class SessionOperations:
         ]
         yield from self._operations.request(lambda rid: m.Progress(rid, self.id, [item]), m.ProgressReply, timeout)
 
-    def checkpoint(self, task: HeldTask, data: bytes | None, *, timeout: float | None = None) -> Operation[Outcome]:
+    def checkpoint(self, task: HeldTask, data: bytes | None, *, timeout: Seconds | None = None) -> Operation[Outcome]:
         """Durably save data for the task's next attempt, which receives it in ``Grant.checkpoint``.
 
         Do not save several checkpoints for one task concurrently.
@@ -299,7 +300,7 @@ class SessionOperations:
         return report_result
 
     def checkpoint_many(
-        self, checkpoints: Iterable[tuple[HeldTask, bytes | None]], *, timeout: float | None = None
+        self, checkpoints: Iterable[tuple[HeldTask, bytes | None]], *, timeout: Seconds | None = None
     ) -> Operation[list[ReportResult]]:
         """Save checkpoints for several tasks in one request. See ``checkpoint``.
 
@@ -339,7 +340,7 @@ class SessionOperations:
         result: bytes = b"",
         *,
         content_type: str = CONTENT_TYPE_DEFAULT,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[Outcome]:
         """Report that a task succeeded, and store its result.
 
@@ -365,8 +366,8 @@ class SessionOperations:
         error: str | BaseException,
         *,
         permanent: bool = False,
-        retry_after: float | None = None,
-        timeout: float | None = None,
+        retry_after: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[Outcome]:
         """Report that an attempt failed. The task is retried if it has attempts left, and otherwise becomes dead.
 
@@ -385,7 +386,7 @@ class SessionOperations:
         """
         return self._report_one(failed(task, error, permanent, retry_after), timeout)
 
-    def release(self, task: HeldTask, *, timeout: float | None = None) -> Operation[Outcome]:
+    def release(self, task: HeldTask, *, timeout: Seconds | None = None) -> Operation[Outcome]:
         """Return a task to its queue as pending, without counting the attempt.
 
         Args:
@@ -400,7 +401,7 @@ class SessionOperations:
         """
         return self._report_one(released(task), timeout)
 
-    def snooze(self, task: HeldTask, seconds: float, *, timeout: float | None = None) -> Operation[Outcome]:
+    def snooze(self, task: HeldTask, seconds: Seconds, *, timeout: Seconds | None = None) -> Operation[Outcome]:
         """Postpone a task without counting the attempt.
 
         Args:
@@ -416,7 +417,7 @@ class SessionOperations:
         """
         return self._report_one(snoozed(task, seconds), timeout)
 
-    def cancelled(self, task: HeldTask, *, timeout: float | None = None) -> Operation[Outcome]:
+    def cancelled(self, task: HeldTask, *, timeout: Seconds | None = None) -> Operation[Outcome]:
         """Report that a task's handler stopped in response to a cancellation request.
 
         If no cancellation was requested, this has the same effect as ``release``.
@@ -438,7 +439,7 @@ class SessionOperations:
         results: Iterable[tuple[HeldTask, bytes]],
         *,
         content_type: str = CONTENT_TYPE_DEFAULT,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[list[ReportResult]]:
         """Report that several tasks succeeded. See ``complete``.
 
@@ -465,8 +466,8 @@ class SessionOperations:
         errors: Iterable[tuple[HeldTask, str | BaseException]],
         *,
         permanent: bool = False,
-        retry_after: float | None = None,
-        timeout: float | None = None,
+        retry_after: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[list[ReportResult]]:
         """Report that several attempts failed. See ``fail``.
 
@@ -489,7 +490,9 @@ class SessionOperations:
             timeout=timeout,
         )
 
-    def release_many(self, tasks: Iterable[HeldTask], *, timeout: float | None = None) -> Operation[list[ReportResult]]:
+    def release_many(
+        self, tasks: Iterable[HeldTask], *, timeout: Seconds | None = None
+    ) -> Operation[list[ReportResult]]:
         """Return several tasks to their queues, without counting the attempts.
 
         Args:
@@ -504,7 +507,7 @@ class SessionOperations:
         return self.report_many([released(task) for task in check_list("tasks", tasks, TASKS_FORMAT)], timeout=timeout)
 
     def snooze_many(
-        self, tasks: Iterable[tuple[HeldTask, float]], *, timeout: float | None = None
+        self, tasks: Iterable[tuple[HeldTask, Seconds]], *, timeout: Seconds | None = None
     ) -> Operation[list[ReportResult]]:
         """Postpone several tasks without counting the attempts.
 
@@ -523,7 +526,7 @@ class SessionOperations:
         )
 
     def cancelled_many(
-        self, tasks: Iterable[HeldTask], *, timeout: float | None = None
+        self, tasks: Iterable[HeldTask], *, timeout: Seconds | None = None
     ) -> Operation[list[ReportResult]]:
         """Report that several handlers stopped in response to cancellation requests. See ``cancelled``.
 
@@ -539,7 +542,7 @@ class SessionOperations:
         return self.report_many([cancelled(task) for task in check_list("tasks", tasks, TASKS_FORMAT)], timeout=timeout)
 
     def report_many(
-        self, items: Sequence[OutcomeItem], *, timeout: float | None = None
+        self, items: Sequence[OutcomeItem], *, timeout: Seconds | None = None
     ) -> Operation[list[ReportResult]]:
         """Report outcomes of different kinds together, in as many requests as the broker's limits require.
 
@@ -576,7 +579,7 @@ class SessionOperations:
                 self.held.pop((item.id, item.fence), None)
         return results
 
-    def _report_one(self, item: OutcomeItem, timeout: float | None) -> Operation[Outcome]:
+    def _report_one(self, item: OutcomeItem, timeout: Seconds | None) -> Operation[Outcome]:
         """Report one outcome. Unlike ``report_many``, this raises ``StaleFence``."""
         result = (yield from self.report_many([item], timeout=timeout))[0]
         if isinstance(result, StaleFence):
@@ -600,7 +603,7 @@ def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
     return outcomes.build_completion(str(content_type), body)
 
 
-def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: float | None) -> OutcomeItem:
+def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: Seconds | None) -> OutcomeItem:
     """Build the ``report_many`` item for an attempt that failed."""
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
     return OutcomeItem(
@@ -625,7 +628,7 @@ def released(task: HeldTask) -> OutcomeItem:
     return OutcomeItem(*id_and_fence(task), RELEASE)
 
 
-def snoozed(task: HeldTask, seconds: float) -> OutcomeItem:
+def snoozed(task: HeldTask, seconds: Seconds) -> OutcomeItem:
     """Build the ``report_many`` item that postpones a task."""
     return OutcomeItem(*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds))
 

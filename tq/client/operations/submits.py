@@ -24,6 +24,7 @@ from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, 
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.system import Clock, Random
+from tq.util.seconds import Seconds
 
 BATCHES_IN_FLIGHT_MAX = 4  # The pipelining depth of one `submit_many` call.
 FAILED_OUTCOMES = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done", "unknown"})
@@ -44,7 +45,7 @@ class SubmitOperations(BaseOperations):
         self._middleware = chain if chain is not None and chain.has_submit_hooks else None
 
     def submit(
-        self, type: str, payload: bytes = b"", *, request_timeout: float | None = None, **fields: Unpack[TaskFields]
+        self, type: str, payload: bytes = b"", *, request_timeout: Seconds | None = None, **fields: Unpack[TaskFields]
     ) -> Operation[Submitted]:
         """Submit one task and return once the cluster has stored it durably.
 
@@ -84,7 +85,7 @@ class SubmitOperations(BaseOperations):
             raise
         return self.submit_spec(spec, timeout=request_timeout)
 
-    def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Operation[Submitted]:
+    def submit_spec(self, spec: TaskSpec, *, timeout: Seconds | None = None) -> Operation[Submitted]:
         """Submit one task described by a ``TaskSpec``. The result and exceptions are the same as for ``submit``.
 
         Args:
@@ -114,7 +115,7 @@ class SubmitOperations(BaseOperations):
         return result
 
     def submit_many(
-        self, specs: Iterable[TaskSpec], *, atomic: bool = False, timeout: float | None = None
+        self, specs: Iterable[TaskSpec], *, atomic: bool = False, timeout: Seconds | None = None
     ) -> Operation[list[Submitted]]:
         """Submit a batch of tasks.
 
@@ -202,7 +203,7 @@ class SubmitOperations(BaseOperations):
         return ids, encoded_specs, rejections
 
     def _submit_atomic(
-        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: float | None
+        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: Seconds | None
     ) -> Operation[list[Submitted]]:
         """Send the tasks in one all-or-nothing request. If any was already rejected locally, send nothing."""
         if len(ids) > limits.BATCH_TASKS_MAX:
@@ -225,7 +226,7 @@ class SubmitOperations(BaseOperations):
         return decode_submit_reply(reply, ids)
 
     def _submit_batches(
-        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: float | None
+        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: Seconds | None
     ) -> Operation[list[Submitted]]:
         """Send the tasks in several pipelined requests that each fit the broker's limits."""
         results: dict[int, Submitted] = dict(rejections)

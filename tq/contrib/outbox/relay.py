@@ -65,6 +65,7 @@ from tq.errors import (
 )
 from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.system import RealClock, RealRandom
+from tq.util.seconds import Seconds, as_seconds
 
 log = logging.getLogger("tq.outbox")
 
@@ -111,7 +112,8 @@ class Relay:
         ConfigError: an argument is invalid, or no PostgreSQL driver is installed.
     """
 
-    def __init__(self, database: str | Database, to: Any, *, every: float = 1.0) -> None:
+    def __init__(self, database: str | Database, to: Any, *, every: Seconds = 1.0) -> None:
+        every = as_seconds(every)
         self._database = database if isinstance(database, Database) else open_database(database)
         if not isinstance(to, Client) and "client" not in dir(to):  # Reading `App.client` would create the client.
             raise ConfigError(f"invalid relay target {quote_safely(to)}: `to` must be a tq.App or a tq.Client")

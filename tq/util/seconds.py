@@ -1,0 +1,17 @@
+"""Durations in the public interface, which are a number of seconds or a ``timedelta``."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TypeAlias
+
+Seconds: TypeAlias = float | timedelta
+
+
+def as_seconds(duration: Seconds) -> float:
+    """Convert a ``timedelta``. Any other value is returned as it is, and is validated where it is used."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def as_optional_seconds(duration: Seconds | None) -> float | None:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
