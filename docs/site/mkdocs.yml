@@ -87,6 +87,7 @@ nav:
       - docs/reference/lifecycle.md
       - docs/reference/tasks.md
       - docs/reference/workflows.md
+      - docs/reference/durable.md
       - docs/reference/schedules.md
       - docs/reference/declarations.md
       - docs/reference/limits.md

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 
 from durable_tasks.fakes import WAREHOUSE
 from tq import App, current, group, step
@@ -10,7 +10,7 @@ from tq import App, current, group, step
 app = App()
 
 
-@app.task
+@app.task(name="durable_tasks.nightly.drop")
 async def drop(table: str) -> None:
     await WAREHOUSE.drop(table)
 
@@ -20,14 +20,20 @@ async def load(file: str, table: str) -> int:
     return await WAREHOUSE.load(file, table)
 
 
+@step
+async def choose_table(day: date) -> str:
+    # Each import has its own table, so that its compensation cannot drop the table of another import of that day.
+    return f"sales_{day:%Y%m%d}_{current().step_id.replace('-', '')}"
+
+
 create = step(undo=drop)(WAREHOUSE.create)
 
 
 @app.cron("0 3 * * *", tz="Europe/Berlin")
-@app.durable_task
+@app.durable_task(wait_for_cleanup=True)
 async def nightly() -> int:
     day = datetime.fromtimestamp(current().scheduled_at or 0, UTC).date()
-    table = f"sales_{day:%Y%m%d}"
+    table = await choose_table(day)
     await create(table)
     files = await step(WAREHOUSE.files)(day)
     rows = await group(load.task(file, table) for file in files)

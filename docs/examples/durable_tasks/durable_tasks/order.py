@@ -20,7 +20,7 @@ class Delivery:
 delivered = app.promise("delivered", Delivery)
 
 
-@app.task(retry=Retry(max_attempts=20))
+@app.task(name="durable_tasks.order.refund", retry=Retry(max_attempts=20))
 async def refund(order: str, cents: int) -> None:
     # In a compensation, step_id is the ID of the original step, so it identifies the charge.
     await BANK.refund(key=current().step_id)
@@ -32,7 +32,7 @@ async def charge(order: str, cents: int) -> str:
     return await BANK.charge(cents, key=current().step_id)
 
 
-@app.durable_task
+@app.durable_task(wait_for_cleanup=True)
 async def sell(order: str, cents: int) -> str:
     await charge(order, cents)
     await step(SHOP.send)(order)

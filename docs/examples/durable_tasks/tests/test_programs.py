@@ -63,7 +63,7 @@ def test_complete_import_is_published() -> None:
     with memory_broker() as broker:
         broker.run(nightly.app)
         assert nightly.nightly.submit().result() == 60
-    assert fakes.WAREHOUSE.published == "sales_19700101"
+    assert fakes.WAREHOUSE.published.startswith("sales_19700101_")
 
 
 def test_tasks_survive_a_crash_at_any_step() -> None:
