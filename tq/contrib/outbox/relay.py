@@ -34,6 +34,7 @@ from tq.client.models import Submitted
 from tq.client.operations.outbox import is_atomic_batch, memory_window_ms, send
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
+from tq.client.unknown_outcome import is_outcome_unknown
 from tq.contrib.outbox.conflicts import is_obsolete, repeats_replaced_task, with_existing_payloads
 from tq.contrib.outbox.database import Database, is_missing_table, measure_backlog, use_database
 from tq.contrib.outbox.destinations import (
@@ -51,10 +52,8 @@ from tq.contrib.outbox.rows import COLUMNS, Row, escape_unprintable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
     Backpressure,
-    BrokerUnavailable,
     ConfigError,
     Conflict,
-    InternalError,
     InvalidRequest,
     NotFound,
     PayloadTooLarge,
@@ -550,7 +549,10 @@ class Relay:
         try:
             items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S, parent)
         except TASK_REJECTIONS as error:
-            self._certainly_unsent = unsent_before_request
+            if is_outcome_unknown(error):
+                rows = [attrs.evolve(row, is_first_attempt=False) for row in rows]
+            else:
+                self._certainly_unsent = unsent_before_request
             if len(rows) == 1:
                 self._reject(rows[0].seq, rows[0].task, rows[0].type, error)
                 return
@@ -558,7 +560,7 @@ class Relay:
             self._send_request([row for row in rows[len(rows) // 2 :] if row.queue not in self._full_queues])
             return
         except TqError as error:
-            if not _may_have_arrived(error):
+            if not is_outcome_unknown(error) and not isinstance(error, ProtocolError):
                 self._certainly_unsent = unsent_before_request
             raise
         # The brokers return one result per task. An atomic batch is one row with many tasks. Other rows have one task.
@@ -587,7 +589,7 @@ class Relay:
                 self._send_request([attrs.evolve(row, data=data)])
                 return
         # If the brokers rejected the row's only attempt, the row must not stay marked as possibly sent.
-        if row.is_first_attempt:
+        if row.is_first_attempt and not is_outcome_unknown(error):
             self._certainly_unsent.append(row)
         # A missing dependency may be in a row that is waiting for a full queue. This row is then tried again later.
         may_await_skipped_row = bool(self._full_queues) and error.detail.get("field") == "depends_on"
@@ -665,13 +667,6 @@ class Relay:
                     continue
             self._delivered.append(row)
         return [row for row in rows if row.sent_ms >= since_ms]
-
-
-def _may_have_arrived(error: TqError) -> bool:
-    """Return whether the brokers may have accepted a request although it ended with this error."""
-    if isinstance(error, BrokerUnavailable):
-        return bool(error.detail.get("sent"))
-    return isinstance(error, ProtocolError | InternalError)
 
 
 def _build_row_condition(rows: Sequence[Row]) -> str:
