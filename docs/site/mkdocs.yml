@@ -85,6 +85,7 @@ nav:
       - docs/reference/configuration.md
       - docs/reference/http.md
       - docs/reference/lifecycle.md
+      - docs/reference/cleanup.md
       - docs/reference/tasks.md
       - docs/reference/workflows.md
       - docs/reference/durable.md

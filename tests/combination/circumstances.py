@@ -90,6 +90,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "outbox":                       simulated(has_outbox=True),
     "hook":                         {"has_hook": True},
     "second-app":                   simulated(has_second_app=True),
+    "wait-for-cleanup":             {"decorator": "durable_task", "waits_for_cleanup": True},
 }  # fmt: skip
 
 

@@ -64,6 +64,7 @@ class Program:
         options |= {"codec": codec} if codec else {}
         options |= {"executor": "process"} if setup.broker == "real" else {}
         options |= {"runtime": "asyncio"} if setup.runtime == "asyncio" else {}
+        options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
         return getattr(self.app, setup.decorator)(**options)(in_thread if setup.runtime == "def" else on_loop)
 
     async def _run(self, operations: list[str], generation: int) -> list[str]:

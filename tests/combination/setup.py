@@ -35,6 +35,7 @@ class Setup:
     broker: Literal["simulated", "real"] = "simulated"
     runtime: Literal["def", "trio", "asyncio"] = "def"
     decorator: Literal["durable_task", "task"] = "durable_task"
+    waits_for_cleanup: bool = False
     has_first_step: bool = True
     has_slow_children: bool = False
     around: Callable | None = None

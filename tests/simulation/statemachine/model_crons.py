@@ -149,7 +149,9 @@ class Crons:
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
         if behind:
             tasks = [self.model.tasks[id] for id in behind]
-            is_queued = any(t.state is State.WAITING and t.reason not in ("asleep", "diverged") for t in tasks)
+            is_queued = any(
+                t.state is State.WAITING and t.reason not in ("asleep", "diverged", "cleanup") for t in tasks
+            )
             if overlap == "skip" or is_queued:
                 cron["skipped"] += 1
                 return "skipped"

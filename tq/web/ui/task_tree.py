@@ -1,4 +1,4 @@
-"""Builds the tree of a task's steps, child tasks and hooks, with a number of requests that does not grow with it."""
+"""Builds the tree of a task's steps, children, compensations and hooks, with a limited number of requests."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ class Node:
     arguments: str = ""
     children: list[Node] = attrs.Factory(list)
     omitted_count: int = 0
+    cleanup: str = ""  # The status of an unsuccessful task's cleanup.
 
 
 async def load_tree(client: AsyncClient, explanation: Explanation, steps: Sequence[StepInfo]) -> Node | None:
@@ -72,7 +73,11 @@ def _list_related(facts: ExplainFacts, steps: Sequence[StepInfo]) -> list[str]:
         failed = [id for id, _state in facts.get("failed_members", ())]
         return failed + awaited[:UNFINISHED_MEMBERS_MAX]
     ranked = sorted(steps, key=lambda step: step.outcome == "failed")[::-1]  # Failures come first, then the latest.
-    return [*[id for id, *_ in facts.get("hooks", ())], *awaited, *[id for step in ranked for id in step.tasks]]
+    urgent = [*facts.get("failed_undos", ()), *facts.get("unfinished_children", ()), *facts.get("hooks", ())]
+    # Compensations run newest first, and those that have not been submitted yet are not found.
+    undos = [step.undo for step in reversed(steps) if step.undo] if facts.get("is_undone") else []
+    current = [id for id in undos if id == facts.get("cleanup_task")]
+    return [*current, *[id for id, *_ in urgent], *awaited, *[id for step in ranked for id in step.tasks], *undos]
 
 
 async def _explain(client: AsyncClient, id: str) -> Explanation | None:
@@ -87,6 +92,7 @@ def _node_of(explanation: Explanation) -> Node:
         strip_state(facts["state"], explanation.why),
         facts["id"],
         facts.get("arguments") or "",
+        cleanup=facts.get("cleanup", ""),
     )
 
 

@@ -22,3 +22,17 @@ def process(count: int) -> None:
 @app.on_finished(process, name="notify", queue="default")
 def notify(task: Finished[None]) -> None:
     raise Fatal("HTTP 500")
+
+
+@app.task(name="unpublish", queue="publishing")
+def unpublish() -> None: ...
+
+
+@step(name="upload", undo=unpublish)
+def upload() -> None:
+    raise Fatal("HTTP 403")
+
+
+@app.durable_task(name="publish")
+def publish() -> None:
+    upload()

@@ -61,3 +61,15 @@ def test_document_is_followed_from_its_tag_to_each_failure(web, client):
     assert "HTTP 500" in read_tree(web, id)
     assert linked_ids(read_page(web, "/tasks?children=hide&oldest_first=true")) == [id]
     assert linked_ids(read_page(web, "/tasks?children=hide&type=notify")) == []
+
+
+def test_tree_shows_a_stuck_compensation_and_the_status_of_the_cleanup(web, client):
+    id = web.submit("publish", "default", payload={})
+    client.wait(id, 60)
+    (compensation,) = client.list(type="unpublish").tasks
+    for status in ("stuck", "failed"):
+        facts, tree = web.request("GET", f"/tasks/{id}/explain").json["facts"], read_tree(web, id)
+        assert (facts["cleanup"], facts["cleanup_task"]) == (status, compensation.id)
+        assert f"cleanup: {status}" in tree
+        assert linked_ids(tree) == [compensation.id]
+        client.cancel(compensation.id)
