@@ -163,6 +163,8 @@ CASES = {
     "deadline before not_before": Case(
         lambda b: submit(b, not_before=tomorrow(b), deadline=60), "scheduled", "`deadline`", "never due", BOTH
     ),
+    "a timedelta and seconds": Case(plain(delay=timedelta(days=1), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH),
+    "correct timedelta": Case(lambda b: submit(b, not_before=tomorrow(b), deadline=timedelta(days=2)), "scheduled", "delayed"),
     "the queue's expiry": Case(after(queue(expires_in=60), delay=DAY), "scheduled", "`expires_in`", "never due", "broker"),
     "expiry after a dependency": Case(
         lambda b: child_of(plain(), not_before=tomorrow(b), expires_in=60)(b), "scheduled", "`expires_in`", "never due", "broker"

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.example_warnings import LOG_FORMAT, check_log
 from tests.support.programs import require_sdks
 
 ROOT = Path(__file__).parents[2]
@@ -27,7 +28,10 @@ def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[
     installed = {point.name for point in importlib.metadata.entry_points(group="pytest11")}
     plugin = [] if "tq" in installed else ["-p", "tq.testing.plugin"]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *plugin, *arguments]
-    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=240, check=False)
+    command += ["-rP", f"--log-format={LOG_FORMAT}"]  # Also show the output of the tests that pass.
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=240, check=False)
+    check_log(done.stdout)
+    return done
 
 
 @pytest.mark.parametrize("has_keys", [False, pytest.param(True, marks=pytest.mark.release)])

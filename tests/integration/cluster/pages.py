@@ -8,7 +8,8 @@ A block's language determines how it is handled:
 - ``sh`` has setup commands for the reader's machine, which are not run.
 
 Long-running commands (``tq broker``, ``tq worker``, ``tq dev``) run in the background until a comment such as ``<!--
-Ctrl-C: dev -->`` stops them. The documented ports are replaced with free ports.
+Ctrl-C: dev -->`` stops them. The documented ports are replaced with free ports. No example may cause an
+unexpected warning (``example_warnings.py``).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from pathlib import Path
 
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually, find_free_ports
 from tests.support import fork_server
+from tests.support.example_warnings import check_log, check_script
 from tq import BrokerUnavailable, Client
 from tq.bench.processes import TQ_COMMAND
 
@@ -157,9 +159,10 @@ class Reader:
             eventually("the process has started", lambda: marker in process.log.read_bytes(), process, 60)
 
     def stop(self, name: str) -> None:
-        """Stop a background process gracefully, and check its exit code."""
+        """Stop a background process gracefully, and check its exit code and its log."""
         process = self.background.pop(name)
         assert process.stop() == 0, process.tail()
+        check_log(process.log.read_text())
 
     def is_serving(self) -> bool:
         with Client(self.address, timeout=1, unreachable_timeout=0.2) as client:
@@ -175,6 +178,10 @@ class Reader:
         assert completed.returncode == 0, report + "".join(
             f"\n{process.tail()}" for process in self.background.values()
         )
+        check_log(completed.stdout)
+        # Commands such as `tq` and `manage.py test` also write their progress to standard error.
+        is_script = argv[1] == "-W" or (argv[1].endswith(".py") and argv[1] != "manage.py")
+        (check_script if is_script else check_log)(completed.stderr)
         lines = completed.stdout.splitlines() + completed.stderr.splitlines()
         assert not expected or matches(lines, expected), f"{report}\nExpected output:\n" + "\n".join(expected)
 

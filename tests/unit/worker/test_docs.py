@@ -6,6 +6,7 @@ import re
 import sqlite3
 import sys
 import types
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 import sqlalchemy.dialects.sqlite
 import sqlalchemy.orm  # noqa: F401 - it must be imported before `folder` replaces `sys.modules`
 
+from tests.support.example_warnings import check_records
 from tests.unit.worker.jobs import create_context
 from tq.model.enums import COMPLETE
 from tq.testing import inline, memory_broker
@@ -27,6 +29,12 @@ PAGES = "".join(
     for name in ("guides/workers.md", "reference/workers.md", "durable/task-output.md")
 )
 MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGES, re.MULTILINE | re.DOTALL))
+
+
+@pytest.fixture(autouse=True)
+def no_warnings(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    yield
+    check_records(caplog.get_records("call"))
 
 
 @pytest.fixture
