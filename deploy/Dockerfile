@@ -10,7 +10,7 @@ WORKDIR /src
 # Install the dependencies first, so that this layer stays cached when only tq's code changes.
 COPY pyproject.toml README.md LICENSE ./
 COPY deploy/constraints.txt deploy/hatch_build.py deploy/
-RUN python3 -m venv /opt/tq && mkdir tq && touch tq/__init__.py && /opt/tq/bin/pip install --no-cache-dir --constraint deploy/constraints.txt '.[certs]'
+RUN python3 -m venv /opt/tq && mkdir tq && touch tq/__init__.py && /opt/tq/bin/pip install --no-cache-dir --constraint deploy/constraints.txt '.[certs,grpc]'
 COPY tq tq
 ARG TQ_REVISION
 RUN /opt/tq/bin/pip install --no-cache-dir --no-deps --force-reinstall .
