@@ -9,6 +9,7 @@ INSTALLED := $(VENV)/.installed
 INSTALLED_TQ := $(VENV)/.installed-tq
 INSTALLED_SDKS := $(VENV)/.installed-sdks
 INSTALLED_LIBRARIES := $(VENV)/.installed-libraries
+INSTALLED_TYPESCRIPT := $(VENV)/typescript/.installed
 CONSTRAINTS := deploy/constraints.txt
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS)
 MINUTES ?= 10
@@ -101,7 +102,7 @@ test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON
 test-compat: $(INSTALLED)  ## run the previous release's own tests against the current code [QUICK=1]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
 
-test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
+test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
 	$(PYTEST) --numprocesses=4 -m release $(SLOW_TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow test-release test-compat  ## run every test
@@ -209,6 +210,13 @@ $(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTAL
 
 $(INSTALLED_LIBRARIES): tests/integration/libraries/requirements.txt | $(INSTALLED)
 	$(INSTALL) --requirement $<
+	@touch $@
+
+# These tools generate and compile a client for the HTTP API. The generator needs Java.
+$(INSTALLED_TYPESCRIPT): | $(INSTALLED)
+	$(INSTALL) --no-deps --upgrade --target $(@D) openapi-generator-cli==7.26.0
+	java -jar $(@D)/openapi_generator_cli/openapi-generator.jar version
+	npm install --silent --no-audit --prefix $(@D) typescript@5.9.3
 	@touch $@
 
 $(DOCS)/.installed: docs/site/requirements.txt

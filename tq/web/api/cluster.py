@@ -141,12 +141,14 @@ async def create_key(
     context: RequestContext,
     name: Annotated[str, Name()],
     role: Annotated[
-        str | list[str], OneOf(string=Choice(*ROLE_CHOICES), array=Array(Choice(*NAMES), 1, len(NAMES), is_unique=True))
+        str | list[str], OneOf(string=Choice(*ROLE_CHOICES), array=Array(Choice(*NAMES), 1, len(NAMES)))
     ] = "app",
     queues: Annotated[list[str] | None, Array(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
     **more: Annotated[Any, build_validators(admin_options.KEY)],
 ) -> KeyInfo:
     """Create an API key. The response contains the secret, which cannot be retrieved later."""
+    # The schema allows duplicates, because OpenAPI Generator writes invalid TypeScript for a set inside a union.
+    role = role if isinstance(role, str) else list(dict.fromkeys(role))
     return await context.client.create_key(name, role, queues=queues or (), **more)
 
 

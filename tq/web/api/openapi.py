@@ -70,7 +70,8 @@ def _describe_operation(operation: Operation, schemas: SchemaRegistry) -> dict[s
         # A required group of parameters, such as a filter, needs at least one of its members.
         alternatives = [name for group in operation.groups.values() if group.is_required for name in group]
         if alternatives:
-            schema["anyOf"] = [{"required": [name]} for name in alternatives]
+            # Generators take a bare "anyOf" for a union of types. They skip the equivalent double negation.
+            schema["not"] = {"not": {"anyOf": [{"required": [name]} for name in alternatives]}}
         description["requestBody"] = {
             "required": bool(required or alternatives),
             "content": {JSON_TYPE: {"schema": schema}},
@@ -122,9 +123,10 @@ def _describe_query_parameter(
 def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of an endpoint's OpenAPI description in which ``name`` moves from the path to the query.
 
-    This variant exists because proxies split a path at a slash inside a name. ``name`` is the first parameter.
+    This variant exists because proxies split a path at a slash inside a name.
     """
-    name_parameter, *others = described["parameters"]
+    (name_parameter,) = [parameter for parameter in described["parameters"] if parameter["name"] == "name"]
+    others = [parameter for parameter in described["parameters"] if parameter is not name_parameter]
     # A path has "~" in place of a name that is sent in the query, so the path's schema forbids "~" with a "not" clause.
     # The query needs no such clause.
     schema = {keyword: value for keyword, value in name_parameter["schema"].items() if keyword != "not"}
@@ -141,7 +143,8 @@ def _describe_responses(operation: Operation, schemas: SchemaRegistry) -> dict[s
     if return_type is type(None):
         return {"204": {"description": "Success."}, "default": ERROR_RESPONSE}
     if return_type is RawContent:
-        content: dict[str, Any] = {"*/*": {}}
+        # Without a schema, a generated client discards the body. This one has no type, because JSON results match too.
+        content: dict[str, Any] = {"*/*": {"schema": {}}}
     elif return_type in (EventSubscription, PartStream):
         content = {STREAM_TYPE: {"schema": {"type": "string"}}}
     else:

@@ -184,7 +184,7 @@ class SchemaRegistry:
         if origin is Literal:
             return {"enum": list(arguments)}
         if origin in (types.UnionType, typing.Union):
-            return {"anyOf": [self.build_schema(argument, name) for argument in arguments]}
+            return self._build_union(arguments, name)
         if origin in (list, Sequence) or (origin is tuple and arguments[1:] == (Ellipsis,)):
             return {"type": "array", "items": self.build_schema(arguments[0])}
         if origin is tuple:
@@ -198,6 +198,18 @@ class SchemaRegistry:
         if isinstance(annotation, type) and issubclass(annotation, TqError):
             return self._register_error()
         return self._register_record(annotation)
+
+    def _build_union(self, members: Sequence[Any], name: str) -> Schema:
+        """Return the schema of a union, in a form that OpenAPI Generator translates correctly."""
+        schemas = [self.build_schema(member, name) for member in members]
+        if type(None) in members or not any(map(attrs.has, members)):
+            return {"anyOf": schemas}
+        for member, schema in zip(members, schemas, strict=True):
+            if schema.get("items") in schemas:  # For ``T | list[T]``, the generated code would import T twice.
+                record = get_args(member)[0].__name__
+                self.components[f"{record}Item"] = self.components[record]
+                schema["items"] = {"$ref": f"#/components/schemas/{record}Item"}
+        return {"oneOf": schemas}  # The records of an "anyOf" would be merged into one that fits no response.
 
     def _register_record(self, record_class: type) -> Schema:
         """Add the JSON Schema of an attrs class to ``components`` if it is new, and return a reference to it.

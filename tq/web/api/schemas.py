@@ -299,7 +299,7 @@ class OneOf:
     def __init__(self, **validators: Validator) -> None:
         """Take validators named ``string``, ``object`` or ``array``. The first one also parses URLs and forms."""
         self.validators = validators
-        self.schema: Schema = {"anyOf": [validator.schema for validator in validators.values()]}
+        self.schema: Schema = {"oneOf": [validator.schema for validator in validators.values()]}
 
     def validate(self, field: str, value: Any) -> Any:
         name = next((name for python_type, name in _JSON_TYPE_NAMES.items() if isinstance(value, python_type)), "")
