@@ -106,8 +106,13 @@ class ClientPool:
         try:
             await entry.opened.wait()
             yield entry
-        except Unauthenticated:
-            self._evict(pool_key, entry)  # The key is unknown, expired or revoked.
+        except Unauthenticated as error:
+            self._evict(pool_key, entry)  # The key is missing, unknown, expired or revoked.
+            if key is None:  # The broker's advice is for Python clients.
+                raise Unauthenticated(
+                    "this cluster requires an API key. Send the header `Authorization: Bearer tq_...`",
+                    detail=error.detail,
+                ) from error
             raise
         finally:
             entry.borrowers -= 1

@@ -23,6 +23,7 @@ class RequestContext:
         idempotency_key: The value of the ``Idempotency-Key`` header.
         wait_for_disconnect: Returns when the caller has disconnected.
         cache: Recent responses for data that pages request repeatedly.
+        address: The caller's IP address, or an empty string if it is unknown.
     """
 
     client: AsyncClient
@@ -30,6 +31,7 @@ class RequestContext:
     idempotency_key: str | None
     wait_for_disconnect: Callable[[], Awaitable[None]]
     cache: ResponseCache
+    address: str = ""
 
     async def wait_for_task(self, id: str, seconds: float) -> TaskInfo:
         """Return a task or group once it has finished, or raise ``WaitTimeout``."""

@@ -279,6 +279,7 @@ async def _open_context(
                 idempotency_key=None,
                 wait_for_disconnect=anyio.sleep_forever,  # grpcio itself cancels the handler when the caller leaves.
                 cache=pooled.cache,
+                address=address,
             )
     except TqError as error:
         await _abort(servicer_context, error)

@@ -188,7 +188,9 @@ class HttpApi:
             # The request may change data. Discard the cached broker responses afterwards, so that the caller
             # sees the change.
             stack.callback(pooled.cache.clear)
-        return RequestContext(pooled.client, get_long_poll_client, idempotency_key, wait_for_disconnect, pooled.cache)
+        return RequestContext(
+            pooled.client, get_long_poll_client, idempotency_key, wait_for_disconnect, pooled.cache, address
+        )
 
 
 def build_stream_response(events: AsyncIterator[bytes]) -> Response:

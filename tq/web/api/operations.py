@@ -148,7 +148,8 @@ class Operation:
             arguments |= validate_fields(
                 body_parameters, [name for name in self.required if name in body_parameters], document, ""
             )
-        elif document is not None:
+        # Many HTTP clients send an empty object with every request that can have a body.
+        elif document is not None and (document != {} or self.method == "GET"):
             raise InvalidRequest("this endpoint takes no request body. Send the request without one")
         # Some parameters, such as a list's filters, reach the handler together as one dictionary.
         return self.group_arguments(arguments)

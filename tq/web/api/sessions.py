@@ -20,6 +20,7 @@ from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import StaleFence, TqError
 from tq.model.task_spec import JSON
 from tq.protocol.outcomes import OutcomeItem
+from tq.system import RealRandom
 from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import AnyJson, Array, Base64, Boolean, Choice, Integer, Nullable, Number, Record, String
 from tq.web.api.tasks import NAME, UUID, encode_json
@@ -49,7 +50,11 @@ async def open_session(
     queues: Annotated[list[str] | None, Array(NAME, 1, limits.SESSION_QUEUES_MAX)] = None,
     name: Annotated[str | None, NAME] = None,
 ) -> Session:
-    """Open a worker session for the given task types and queues."""
+    """Open a worker session for the given task types and queues.
+
+    ``name`` defaults to the caller's IP address with a random suffix.
+    """
+    name = name or f"{context.address or 'worker'}-{RealRandom().bytes(4).hex()}"
     session = await context.client.register_worker(types, queues or ("default",), name=name)
     return Session(session.id, session.name, session.lease, session.heartbeat_every)
 
@@ -219,7 +224,8 @@ async def send_heartbeat(
 ) -> Beat:
     """Renew the leases of ``tasks``.
 
-    The response lists the tasks to cancel and the tasks whose leases were lost.
+    The response lists the tasks to cancel and the tasks whose leases were lost. If ``drain`` is true, finish the
+    running tasks and close the session.
     """
     return await context.client.session(id).heartbeat(tasks or [])
 

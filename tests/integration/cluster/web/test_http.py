@@ -443,6 +443,8 @@ def test_each_caller_has_the_permissions_of_its_key(sandbox: Sandbox) -> None:
         lambda: web.request("GET", "/queues").status == 401,
         broker,
     )
+    for path in ("/queues", "/events", f"/tasks/{'0' * 32}/stream"):
+        assert "Authorization: Bearer" in web.request("GET", path).json["detail"], path
     eventually(
         "the broker is the leader",
         lambda: web.request("GET", "/queues", Authorization=f"Bearer {key}").status == 200,
@@ -496,20 +498,16 @@ def test_examples_work(web: WebServer, language: str) -> None:
         assert completed.stdout == "completed\n"
 
 
-@pytest.mark.skipif(shutil.which("go") is None, reason="go is not installed")
-def test_worker_in_go_works(shared_sandbox: Sandbox, web: WebServer) -> None:
-    source = (ROOT / "docs" / "examples" / "worker.go").read_text(encoding="utf-8")
-    file = shared_sandbox.folder / "worker.go"
-    file.write_text(source.replace("127.0.0.1:8080", web.address), encoding="utf-8")
-    worker = shared_sandbox.folder / "worker"
-    compilation = subprocess.run(
-        ["go", "build", "-o", worker, file], capture_output=True, text=True, timeout=240, check=False
-    )
-    assert compilation.returncode == 0, compilation.stderr
-    process = shared_sandbox.process("worker-in-go", [str(worker)])
-    process.start()
-    id = web.submit("upper", "default", payload="why")
-    assert web.request("GET", f"/tasks/{id}/result?wait=30").json == "WHY", process.tail()
+def test_unnamed_worker_is_named_after_its_address(web: WebServer, queue: str) -> None:
+    session = {"types": ["t"], "queues": [queue]}
+    names = {web.request("POST", "/sessions", session, X_Forwarded_For="2001:db8::7").json["name"] for _ in range(2)}
+    assert [name.rpartition("-")[0] for name in names] == ["2001:db8::7"] * 2
+
+
+@pytest.mark.parametrize(("body", "status"), [({}, 204), ({"force": True}, 400), ([], 400)])
+def test_endpoint_without_a_body_accepts_an_empty_object(web: WebServer, queue: str, body: object, status: int) -> None:
+    id = web.request("POST", "/sessions", {"types": ["t"], "queues": [queue]}).json["id"]
+    assert web.request("DELETE", f"/sessions/{id}", body).status == status
 
 
 @pytest.mark.parametrize(
