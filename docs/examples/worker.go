@@ -3,10 +3,13 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
+	"fmt"
 	"log"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
@@ -18,10 +21,15 @@ type task struct {
 	ID      string
 	Fence   string
 	Payload string
+	stop    context.CancelFunc
 }
 
-func handle(task task) object {
-	return object{"outcome": "completed", "result": strings.ToUpper(task.Payload)}
+// running is the task whose lease the heartbeats renew, or nil.
+var running atomic.Pointer[task]
+
+// handle runs a task. Pass ctx to slow calls, so that they stop if the task is cancelled or its lease is lost.
+func handle(ctx context.Context, task *task) (string, error) {
+	return strings.ToUpper(task.Payload), ctx.Err()
 }
 
 func main() {
@@ -29,55 +37,106 @@ func main() {
 		ID        string
 		Heartbeat float64
 	}
-	call("/sessions", object{"types": []string{"upper"}, "queues": []string{"default"}}, &session)
+	background := context.Background()
+	call(background, "POST", "/sessions", object{"types": []string{"upper"}, "queues": []string{"default"}}, &session)
 	path := "/sessions/" + session.ID
-	beat := time.Duration(session.Heartbeat * float64(time.Second) / 2)
-	for seq := 1; ; seq++ {
-		var claimed struct{ Items []task }
-		call(path+"/claims", object{"seq": seq, "max": 1, "wait": beat.Seconds()}, &claimed)
+	claiming, drain := context.WithCancel(background)
+	open, stopHeartbeats := context.WithCancel(background)
+	go sendHeartbeats(open, path, time.Duration(session.Heartbeat*float64(time.Second)), drain)
+	for seq := 1; claiming.Err() == nil; seq++ {
+		var claimed struct{ Items []*task }
+		call(claiming, "POST", path+"/claims", object{"seq": seq, "max": 1, "wait": 20}, &claimed)
 		for _, task := range claimed.Items {
-			done := make(chan struct{})
-			go hold(path, task, beat, done)
-			outcome := handle(task)
-			close(done)
-			outcome["id"], outcome["fence"] = task.ID, task.Fence
-			call(path+"/results", object{"results": []object{outcome}}, nil)
+			run(path, task)
 		}
 	}
+	stopHeartbeats()
+	call(background, "DELETE", path, object{}, nil)
 }
 
-// hold sends heartbeats until done is closed. Without them, the lease expires and another worker receives the task.
-func hold(path string, task task, beat time.Duration, done chan struct{}) {
-	for {
-		select {
-		case <-done:
-			return
-		case <-time.After(beat):
-			call(path+"/heartbeats", object{"tasks": []object{{"id": task.ID, "fence": task.Fence}}}, nil)
-		}
+// run handles a task and reports its outcome. Heartbeats renew the lease until the broker has received that outcome.
+func run(path string, task *task) {
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	task.stop = stop
+	running.Store(task)
+	defer running.Store(nil)
+	outcome := object{"id": task.ID, "fence": task.Fence}
+	switch result, err := handle(ctx, task); {
+	case err == nil:
+		outcome["outcome"], outcome["result"] = "completed", result
+	case ctx.Err() != nil:
+		outcome["outcome"] = "cancelled"
+	default:
+		outcome["outcome"], outcome["error"] = "failed", err.Error()
 	}
+	call(context.Background(), "POST", path+"/results", object{"results": []object{outcome}}, nil)
 }
 
-// call retries a request until it succeeds, which is safe because worker requests are idempotent. It exits the program
-// if tq rejects the request, for example because the session has expired. Restart the program to open a new session.
-func call(path string, document object, answer any) {
-	body, _ := json.Marshal(document)
-	for ; ; time.Sleep(time.Second) {
-		reply, err := http.Post(api+path, "application/json", bytes.NewReader(body))
-		if err != nil {
+// sendHeartbeats renews the running task's lease, and acts on the responses. Its short timeout leaves time to repeat a
+// hung heartbeat before the lease expires.
+func sendHeartbeats(ctx context.Context, path string, interval time.Duration, drain func()) {
+	for pause := interval; ctx.Err() == nil; time.Sleep(pause) {
+		held, leases := running.Load(), []object{}
+		if held != nil {
+			leases = append(leases, object{"id": held.ID, "fence": held.Fence})
+		}
+		var reply struct {
+			Cancel []task
+			Lost   []any
+			Drain  bool
+		}
+		pause = interval
+		if err := send(ctx, 3*time.Second, "POST", path+"/heartbeats", object{"tasks": leases}, &reply); err != nil {
 			log.Print(err)
-			continue
+			pause = time.Second / 2
 		}
-		if reply.StatusCode >= 400 && reply.StatusCode < 500 && reply.StatusCode != http.StatusTooManyRequests {
-			log.Fatalf("%s: %s", path, reply.Status)
+		for _, cancelled := range reply.Cancel {
+			if held != nil && cancelled.ID == held.ID {
+				held.stop()
+			}
 		}
-		if reply.StatusCode < 300 && answer != nil {
-			err = json.NewDecoder(reply.Body).Decode(answer)
+		if held != nil && len(reply.Lost) > 0 {
+			held.stop()
 		}
-		reply.Body.Close()
-		if reply.StatusCode < 300 && err == nil {
+		if reply.Drain {
+			drain()
+		}
+	}
+}
+
+// call repeats a request until it succeeds or ctx ends, which is safe because worker requests are idempotent.
+func call(ctx context.Context, method, path string, document object, reply any) {
+	for {
+		err := send(ctx, 30*time.Second, method, path, document, reply)
+		if err == nil || ctx.Err() != nil {
 			return
 		}
-		log.Print(path, ": ", reply.Status)
+		log.Print(err)
+		time.Sleep(time.Second)
 	}
+}
+
+// send makes one request. It exits the program if tq rejects the request, for example because the session has expired.
+// Restart the program to open a new session.
+func send(ctx context.Context, timeout time.Duration, method, path string, document object, reply any) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	body, _ := json.Marshal(document)
+	request, _ := http.NewRequestWithContext(ctx, method, api+path, bytes.NewReader(body))
+	request.Header.Set("Content-Type", "application/json")
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	switch status := response.StatusCode; {
+	case status >= 500 || status == http.StatusTooManyRequests:
+		return fmt.Errorf("%s: %s", path, response.Status)
+	case status >= 300:
+		log.Fatalf("%s: %s", path, response.Status)
+	case reply != nil:
+		return json.NewDecoder(response.Body).Decode(reply)
+	}
+	return nil
 }
