@@ -28,9 +28,11 @@ class Cluster:
         brokers: The current host of each broker, by name.
     """
 
-    def __init__(self, network: Network, folder: Path) -> None:
+    def __init__(self, network: Network, folder: Path, more_config: str = "") -> None:
         self._network = network
         self._settings = init(folder / "settings", BROKERS)
+        for file in self._settings.glob("*/broker.toml"):
+            file.write_text(f"{file.read_text()}\n{more_config}")
         self.ca_file = self._settings / "ca.pem"
         self.admin_key = self._settings / BROKERS[0] / "admin.key"
         self._disks = {name: folder / name for name in BROKERS}
@@ -58,6 +60,23 @@ class Cluster:
         for process in (*self._processes.values(), self._worker):
             process.start()
         self.eventually("all brokers are ready", lambda: all(self.is_ready(name) for name in BROKERS))
+
+    def roll(self) -> None:
+        """Run ``tq cluster roll`` on the client's host. Its command creates a file to request each restart."""
+        file = f"{self.client.folder}/{{id}}.restart"
+        command = f"touch {file}; while test -e {file}; do sleep 0.05; done"
+        roll = self.client.process("roll", [*TQ_COMMAND, "cluster", "roll", command, "--yes"], self._access())
+        roll.start()
+
+        def has_finished() -> bool:
+            for request in self.client.folder.glob("*.restart"):
+                self._processes[request.stem].stop()
+                self._processes[request.stem].start()
+                request.unlink()
+            return not roll.alive
+
+        self.eventually("the rolling restart has finished", has_finished, timeout=180)
+        assert roll.exit_code == 0, roll.tail()
 
     def lose(self, name: str) -> None:
         """Destroy a broker's host and remove its host name. Its disk is kept."""

@@ -24,7 +24,7 @@ NAME = "tasks.example"
 VISITOR_ADDRESS = "127.0.0.9"
 """The visitor's source address. It is a loopback address that differs from the proxy's."""
 DOCUMENTED_BLOCKS = dict(blocks(ROOT / "docs" / "reference" / "http.md"))
-"""The code blocks of docs/reference/http.md, by language."""
+"""The last code block of each language in docs/reference/http.md, which is the one for a single node."""
 
 
 @attrs.frozen
