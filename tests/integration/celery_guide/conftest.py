@@ -1,14 +1,19 @@
 """Fixtures that run one Celery app, and its workers, for each page of Celery's user guide.
 
 ``test_calling.py`` uses the app in ``calling.py``, and so on. An app's only input is the broker URL.
+
+On tq, each process has a restricted API key with the role and the patterns that the Celery reference prescribes. A
+test module whose own process needs more than ``app`` sets ``ROLE``.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -26,6 +31,19 @@ from tq import Client
 IS_FULL_RUN = "TQ_CELERY_GUIDE" in os.environ
 BACKENDS = ["tq", "redis"] if IS_FULL_RUN else ["tq"]
 URL_VARIABLE = "GUIDE_URL"
+COMMAND_ROLES = {
+    "worker": "worker",
+    "multi": "worker",
+    "beat": "operator",
+    "purge": "operator",
+    "events": "worker,viewer",
+}
+OWN_NAMES = [
+    *[f"{file.stem.removeprefix('test_')}*" for file in Path(__file__).parent.glob("test_*.py")],
+    "all-of-beating", "broadcast_tasks", "cold", "custom", "extra", "feed_tasks", "foo", "idle", "images", "passing",
+    "priority.high", "raw", "routed", "single", "thrown-away", "video", "w0@tq.dq*", "warm",
+]  # fmt: skip
+"""The queues and broadcasts of the apps."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,6 +78,17 @@ class Backend:
         return self.name == "tq"
 
 
+@cache
+def with_key(url: str, role: str) -> str:
+    """Return a tq URL with a restricted API key of this role. Any other URL is returned unchanged."""
+    if not url.startswith("tq://"):
+        return url
+    reference = (ROOT / "docs" / "reference" / "celery.md").read_text(encoding="utf-8")
+    patterns = [name for name in re.findall(r"--queue '([^']+)'", reference) if not name.startswith("shop")]
+    with Client(address := url.removeprefix("tq://")) as admin:
+        return f"tq://:{admin.create_key(role, role, queues=[*OWN_NAMES, *patterns]).key}@{address}"
+
+
 @attrs.define(eq=False)
 class GuideApp:
     """An app module running on one backend. The module's names are available as attributes."""
@@ -75,8 +104,9 @@ class GuideApp:
         """Start ``celery -A PROGRAM ...`` and return the process."""
         name = f"{self.backend.name}-{len(self.backend.sandbox.processes)}-{arguments[0]}"
         argv = [sys.executable, "-m", "celery", "-A", self.program.__name__, *arguments]
+        url = with_key(self.backend.url, COMMAND_ROLES.get(arguments[0], "app"))
         process = self.backend.sandbox.process(
-            name, argv, [ROOT], {URL_VARIABLE: self.backend.url, "C_FORCE_ROOT": "1", **(environ or {})}
+            name, argv, [ROOT], {URL_VARIABLE: url, "C_FORCE_ROOT": "1", **(environ or {})}
         )
         process.start()
         return process
@@ -161,7 +191,7 @@ def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]
     file = Path(request.path)
     failed_before = request.session.testsfailed
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(URL_VARIABLE, backend.url)
+        patch.setenv(URL_VARIABLE, with_key(backend.url, getattr(request.module, "ROLE", "app")))
         # Finalizers would add these tasks to later apps.
         patch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
         page = GuideApp(load(file.with_name(file.name.removeprefix("test_"))), backend)

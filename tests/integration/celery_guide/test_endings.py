@@ -18,7 +18,7 @@ import attrs
 import pytest
 from celery import _state, chain, chord
 
-from tests.integration.celery_guide.conftest import IS_FULL_RUN, URL_VARIABLE, Backend, GuideApp, load
+from tests.integration.celery_guide.conftest import IS_FULL_RUN, URL_VARIABLE, Backend, GuideApp, load, with_key
 from tests.integration.cluster.processes import ROOT, TQ_COMMAND, Process, Sandbox, eventually
 
 pytestmark = [
@@ -211,7 +211,9 @@ class Run:
 def observe(setup: Setup, sandbox: Sandbox, urls: Callable[[str], str]) -> dict[Case, Observation]:
     folder = sandbox.folder / f"endings-{setup}"
     folder.mkdir()
-    environ = {URL_VARIABLE: urls(setup.broker), "GUIDE_BACKEND_URL": urls(setup.backend), "GUIDE_FOLDER": str(folder)}
+    # The test's own process receives events, so it needs a worker's key too.
+    broker_url, backend_url = (with_key(urls(name), "worker") for name in (setup.broker, setup.backend))
+    environ = {URL_VARIABLE: broker_url, "GUIDE_BACKEND_URL": backend_url, "GUIDE_FOLDER": str(folder)}
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environ.items():
             patch.setenv(name, value)

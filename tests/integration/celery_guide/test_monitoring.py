@@ -11,6 +11,7 @@ from tests.integration.celery_guide.conftest import GuideApp
 
 TIMEOUT_S = 30
 WORKER = ("-c", "2", "-E")
+ROLE = "worker,viewer"  # The test receives events.
 
 
 @pytest.mark.short
