@@ -13,6 +13,7 @@ PATHS = (
     "tests/integration/cluster/tools/test_demo.py",
     "tests/integration/cluster/tools/test_zones.py",
     # Deployments. CI still checks the files in deploy/, and runs the torture test in network namespaces.
+    "tests/integration/cluster/manual/test_deploy_roles.py",
     "tests/integration/cluster/web/test_http_proxies.py",
     "tests/system/deploy/kubernetes/test_processes.py",
     "tests/system/deploy/test_bootstrap.py",
