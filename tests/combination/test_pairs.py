@@ -36,3 +36,8 @@ def test_operations_behave_as_in_their_plain_runs(checker, circumstance, half):
     first = (list(CIRCUMSTANCES).index(circumstance) + half) % 2  # Each half then covers all operations.
     failures = [failure for case in cases[first::2] for failure in checker.check(case, one_run)]
     assert not failures, "\n".join(map(str, failures))
+
+
+def test_task_that_records_its_children_for_a_cleanup_survives_a_crash_at_every_write(checker):
+    case = Case(("await:child", "await:chain", "first:child"), ("crash", "wait-for-cleanup"))
+    assert list(checker.check(case, one_run)) == []

@@ -17,11 +17,17 @@ class AwaitedChildren:
     def __init__(self, append: Callable[[bytes], None]) -> None:
         self.returned: object = None
         self._append = append
+        self._stored: set[bytes] = set()  # The children that earlier runs have recorded.
         self._unawaited: dict[bytes, Sequence[bytes]] = {}  # The parts of each submitted workflow, by its handle's ID.
+
+    def load(self, row: bytes) -> None:
+        """Note the children in a record of an earlier run, which may have ended before it submitted them."""
+        if (children := cleanup_rows.read_children(row)) is not None:
+            self._stored.update(children.ids)
 
     def record(self, ids: Sequence[bytes]) -> None:
         """Record the parts of a workflow that the task is about to submit and await."""
-        for row in cleanup_rows.encode_children(ids):
+        for row in cleanup_rows.encode_children([id for id in ids if id not in self._stored]):
             self._append(row)
 
     def note_submitted(self, ids: Sequence[bytes]) -> None:
