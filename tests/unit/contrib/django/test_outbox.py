@@ -13,10 +13,12 @@ from django.db import connection, transaction
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES
-from tq import App
+from tq import App, NotFound
 from tq.contrib.django import on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.models import OutboxRow
+from tq.contrib.django.outbox_relay import DjangoDatabase
+from tq.contrib.django.relay_watch import RelayWatch
 from tq.testing import MemoryBroker, memory_broker
 
 task: Any = framework.task
@@ -49,12 +51,34 @@ def types(broker: MemoryBroker) -> list[str]:
     return [task.type for task in broker.client.list(oldest_first=True).tasks]
 
 
+def test_worker_warns_once_about_tasks_that_no_relay_sends(broker: MemoryBroker, caplog) -> None:
+    watch, warnings = RelayWatch(DjangoDatabase()), []
+    for event in ("idle", "idle", "submit", "send", "submit", "idle", "idle", "submit", "send", "submit", "idle"):
+        if event == "submit":
+            transaction.atomic()(charge.submit)(7)
+        elif event == "send":
+            call_command("tq_outbox", "--once")
+        watch.check()
+        warnings.append(caplog.text.count("`manage.py tq_outbox`"))
+    assert warnings == [0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 2]
+
+
+@pytest.mark.parametrize(("created_ms", "is_reported"), [(1, True), (2**50, False)], ids=["old", "new"])
+def test_status_reports_a_missing_relay(broker: MemoryBroker, created_ms: int, is_reported: bool) -> None:
+    transaction.atomic()(charge.submit)(7)
+    OutboxRow.objects.update(created_ms=created_ms)
+    call_command("tq_outbox", "--status", stdout=(output := io.StringIO()))
+    assert ("relay" in output.getvalue()) == is_reported
+
+
 def test_submission_in_a_transaction_becomes_a_row(broker: MemoryBroker) -> None:
     with transaction.atomic():
         handle = charge.submit(7)
         result = greet.enqueue("Ada")
         on_commit(charge.options(priority=9)).submit(8)
         assert types(broker) == []
+        with pytest.raises(NotFound, match="relay"):
+            handle.result()
     assert OutboxRow.objects.count() == 3
     call_command("tq_outbox", "--once")
     assert OutboxRow.objects.count() == 0
