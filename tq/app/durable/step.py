@@ -401,7 +401,8 @@ def step(
             computes the value from some or all of the arguments. Use a key for calls that cost money, and for arguments
             that are large or not serializable.
         undo: The compensation: a task with the same parameters as the function. If the durable task does not complete,
-            tq submits the compensations of its steps in reverse order.
+            tq submits the compensations of its steps in reverse order. Declare that task with
+            ``wait_for_cleanup=True``, and undo only what this call created, which ``current().step_id`` identifies.
         name: Identifies the step instead of the function's qualified name. After you rename a function, pass its old
             name, so that unfinished tasks still find their stored results.
         retry: The policy for trying the step again when it raises. Every try has the same ``step_id``, and the task
