@@ -46,10 +46,10 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
         case "scheduled" if facts.get("ends_before_due"):
             return [Suggestion("`expires_in` and `deadline` include delays, so submit the task with a longer limit")]
         case "scheduled" if is_argument_error(facts.get("snooze_error", "")):
-            text = (
+            advice = (
                 "correct the submitter's arguments. The task fails in a few minutes, unless another worker accepts them"
             )
-            return [Suggestion(text)]
+            return [Suggestion(advice)]
         case "scheduled" | "waiting" if facts.get("has_worker") is False:
             return _suggest_worker(facts, workers)
         case "scheduled" | "waiting" if facts.get("snooze_error"):

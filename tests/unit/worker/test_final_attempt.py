@@ -1,6 +1,6 @@
 """The worker's log reports a task as dead exactly if the broker has made it dead."""
 
-from unittest.mock import Mock
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -70,9 +70,9 @@ def test_only_the_last_line_reports_the_death(function, options, states):
 @pytest.mark.parametrize("has_progressed", [False, True])
 def test_progress_in_a_child_process_resets_the_attempt_count(has_progressed):
     context = create_context()
-    context.attempt, context.max_attempts, context.channel = 2, 2, Mock()
-    attempt = RunningAttempt(context.id_bytes, context.fence, b"", Mock(), context)
-    relay(attempt, Mock(), APPEND_STEPS, context.fence, 0, [[b"record", None, has_progressed]])
+    context.attempt, context.max_attempts, context.channel = 2, 2, SimpleNamespace(append_steps=lambda *_: None)
+    attempt = RunningAttempt(context.id_bytes, context.fence, b"", None, context)
+    relay(attempt, [].append, APPEND_STEPS, context.fence, 0, [[b"record", None, has_progressed]])
     assert will_retry(attempt, FailureBody.decode(build_failure("OSError", "", "").body)) is has_progressed
 
 
