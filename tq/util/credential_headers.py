@@ -27,8 +27,7 @@ _PATTERNS: Final = (
     r"""(cookie: ?)[\w.-]+=(?:[^\r\n'"\\]|(?<==)"[^"\r\n]*")*""",
     rf"((?:{_KEY_NAME}|apikey): ?)[\w.~+/=:|-]{{12,}}",
 )
-_WORDS: Final = ("authorization", "cookie", "apikey", "-key", "-token", "-secret", "csrftoken", "http_")
-"""Every name contains one of these, so most texts need no regular expression."""
+_NAME_ENDINGS: Final = ("authorization", "cookie", "apikey", "-key", "-token", "-secret", "csrftoken")
 
 
 def is_credential_header(name: object) -> bool:
@@ -39,8 +38,14 @@ def is_credential_header(name: object) -> bool:
 
 def mask_headers(text: str) -> str:
     """Return the text with the values of its credential headers masked."""
-    lowered = text.lower()
-    if any(word in lowered for word in _WORDS):
+    if _may_have_header(text.lower()):
         for pattern in _PATTERNS:
             text = re.sub(pattern, rf"\1{MASK}", text, flags=re.IGNORECASE)
     return text
+
+
+def _may_have_header(lowered: str) -> bool:
+    """Rule out most texts, such as a program's long output, much faster than the patterns can."""
+    if "'http_" in lowered or '"http_' in lowered:
+        return True
+    return any(ending + mark in lowered for ending in _NAME_ENDINGS if ending in lowered for mark in ":'\"\\")

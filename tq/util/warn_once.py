@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Hashable
 from typing import Final
+
+from tq.util.submission_log import get_submission_logger
 
 SUBJECTS_MAX: Final = 1_000  # An application can create classes at run time.
 
 
 class OnceLogger:
-    """Logs one kind of warning to the logger ``tq``."""
+    """Logs one kind of warning to the logger ``tq.app``."""
 
     def __init__(self) -> None:
         self._reported: set[Hashable] = set()
@@ -18,4 +19,4 @@ class OnceLogger:
     def warn(self, subject: Hashable, message: str, *args: object) -> None:
         if subject not in self._reported and len(self._reported) < SUBJECTS_MAX:
             self._reported.add(subject)  # This comes first, because a log handler may run the caller again.
-            logging.getLogger("tq").warning(message, *args)
+            get_submission_logger("tq.app").warning(message, *args)

@@ -88,6 +88,7 @@ LOST = ConnectionLostError(connection=SimpleNamespace(host="db"))
 # fmt: off
 KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
     "tuple": (KeyError(("a", datetime.date(2026, 1, 1))), lambda e: e.args),
+    "naive datetime": (ServiceError(params=[datetime.datetime(2026, 1, 1)]), lambda e: e.params),
     "path in a list": (subprocess.CalledProcessError(1, ["convert", Path("a")]), lambda e: e.cmd),
     "collections": (ServiceError(data={1: {b"a"}, (2,): deque([frozenset({Path("a")})])}), lambda e: e.data),
     "next to an object": (ServiceError({"code": 7, "socket": object()}), lambda e: e.args[0]["code"]),
@@ -126,6 +127,18 @@ def round_trip(error: BaseException, *, has_details: bool = True) -> Any:
 
 def test_frozen_error_keeps_its_fields() -> None:
     assert round_trip(FrozenError(7)) == FrozenError(7)
+
+
+def test_comparing_an_item_that_was_not_stored_raises() -> None:
+    item = object()
+    with pytest.raises(AttributeError, match="items"):
+        _ = item in round_trip(ServiceError(items=[item])).items
+
+
+def test_generated_group_keeps_its_members_and_text() -> None:
+    error = generated(ExceptionGroup)("failed", [KeyError(1)])
+    restored = round_trip(error)
+    assert (str(restored), repr(restored.exceptions)) == (str(error), "(KeyError(1),)")
 
 
 def test_record_without_details_has_only_text_and_no_base_classes() -> None:

@@ -7,6 +7,7 @@
 | ``["packed"]``                                           | The same member of the outermost error's packed form    |
 | ``["enclosing", depth]``                                 | An error that contains this node                        |
 | ``["value", content type, base64]``                      | A value that the codec accepts                          |
+| ``["datetime", text]``                                   | A naive datetime, which the default codec rejects       |
 | ``["list", items]``, and likewise for other collections  | A built-in collection                                   |
 | ``["named", class path, items]``                         | A named tuple                                           |
 | ``["dict", pairs]``                                      | A dict                                                  |
@@ -23,6 +24,7 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from collections.abc import Mapping
+from datetime import datetime
 from enum import Enum
 from typing import Any, Final
 
@@ -137,6 +139,8 @@ class _Describer:
             return value
         if isinstance(value, BaseException):
             return self.describe_error(value, depth)
+        if cls is datetime and value.tzinfo is None:
+            return ["datetime", value.isoformat()]
         if libraries.is_lazy_text(value):
             return stored_text(value)
         if isinstance(value, str) and _has_annotated_string(value):

@@ -5,12 +5,21 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
 from tq.app.durable.errors.describe import PACKED
 from tq.app.durable.errors.packed import create_error, find_error_class, unpack_error, unpack_member
-from tq.app.durable.errors.stand_ins import Headers, MessageHeaders, SomeHeaders, class_name, override, remote_class
+from tq.app.durable.errors.stand_ins import (
+    Headers,
+    MessageHeaders,
+    NotStoredItem,
+    SomeHeaders,
+    class_name,
+    override,
+    remote_class,
+)
 from tq.app.durable.serialization import NotStored, decode, find_class
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.nested_values import COLLECTIONS
@@ -63,7 +72,7 @@ class _Builder:
         self, paths: list[str], remote: RemoteError, args: list[Any], attributes: dict[str, Any]
     ) -> BaseException:
         own_class = find_error_class(paths[0])
-        cls, label = own_class or self._replace_class(paths, remote.type), class_name(paths[0])
+        cls, label = own_class or self._replace_class(paths), class_name(paths[0])
         self._enclosing.append(None)
         values = [self._build_member(index, node, f"{label}.args[{index}]") for index, node in enumerate(args)]
         error = self._enclosing[-1] = remote if cls is None else _create(cls, values)
@@ -73,7 +82,7 @@ class _Builder:
         self._messages.append((error, remote.message))
         return error
 
-    def _replace_class(self, paths: list[str], type_name: str) -> Any:
+    def _replace_class(self, paths: list[str]) -> Any:
         """Return the replacement for a missing class, or None if ``RemoteError`` already has all its loaded bases."""
         bases: tuple[Any, ...] = tuple(
             cls for cls in map(find_error_class, paths[1:]) if cls and not issubclass(RemoteError, cls)
@@ -85,7 +94,7 @@ class _Builder:
                 "clause for that class cannot match the stored error. Catch %s instead, or handle the error inside "
                 "the step.",
                 self._record.name,
-                type_name,
+                paths[0].replace(":", "."),
                 (*bases, RemoteError)[0].__name__,
             )
         return remote_class(paths[0], bases) if bases else None
@@ -110,6 +119,8 @@ class _Builder:
                     return decode(self._codec, content_type, b64decode(data))
                 except InvalidRequest:
                     return _unreadable(label)
+            case ["datetime", text]:
+                return datetime.fromisoformat(text)
             case ["named", path, items]:
                 cls, values = find_class(path), self._build(["tuple", items], label)
                 return tuple.__new__(cls, values) if len(getattr(cls, "_fields", ())) == len(values) > 0 else values
@@ -126,7 +137,7 @@ class _Builder:
                 return SomeHeaders(label, entries)
             case ["text", text, shown, attributes]:
                 stored = {name: self._build(item, f"{label}.{name}") for name, item in attributes.items()}
-                return NotStored(label, text, shown, stored)
+                return (NotStored if shown is None else NotStoredItem)(label, text, shown, stored)
             case [tag, items]:
                 return _COLLECTIONS_BY_NAME[tag]([self._build(item, f"{label}[...]") for item in items])
             case list():

@@ -15,6 +15,15 @@ CLASSES_MAX: Final = 1_024
 _MESSAGE: Final = "_tq_message"
 
 
+class NotStoredItem(NotStored):
+    """A placeholder inside a container. Comparing it raises, because the original may have been equal."""
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or self._reject()
+
+    __hash__ = NotStored.__hash__
+
+
 class Headers(dict[str, Any]):
     """HTTP headers, whose names are case-insensitive."""
 
@@ -65,7 +74,8 @@ def remote_class(class_path: str, bases: tuple[type, ...]) -> Any:
     """Return a subclass of ``RemoteError`` and ``bases`` that is named like the missing class at ``class_path``."""
     module, _colon, qualname = class_path.partition(":")
     members = {
-        "__str__": lambda error: error.message,
+        # The stored message of a group can be that of its only member.
+        "__str__": BaseExceptionGroup.__str__ if BaseExceptionGroup in bases else lambda error: error.message,
         "__repr__": BaseException.__repr__,
         # A base class may have read-only properties with the names of `RemoteError`'s attributes.
         **dict.fromkeys(("type", "message", "traceback")),
