@@ -30,6 +30,7 @@ PATHS = (
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
     "tests/integration/cluster/workers/test_crashing_backlog.py",
+    "tests/integration/upgrade/test_cleanup.py",
     "tests/system/powerloss/test_small_disk.py",
     # An upgrade from an older release that has no parameter for it.
     "tests/integration/upgrade/test_outbox.py",

@@ -40,7 +40,9 @@ def run(seed: int, *, wait_for_cleanup: bool = True) -> tuple[list[tuple[str, st
                 continue
             counts[fault] += 1
         nodes.run_until_done()
+        nodes.advance(1)  # The client may be reading from a follower.
         tasks = list(nodes.client.list_all())
+    assert all(task.ended for task in tasks), f"seed {seed}: some tasks are unfinished"
     counts.update(f"saga {task.reason or task.state}" for task in tasks if task.type == "saga")
     counts.update(effect.verb for effect in hosting.ledger)
     return list(find_violations(tasks, hosting.ledger)), counts

@@ -374,7 +374,7 @@ class NamedLimits:
         else:
             request, position, task.pause = model.choices.request(task), task.position, None
             model.waits.wait(task, [items, until if request else 0, True, *more])
-            if task.state is State.WAITING:
+            if task.reason == "asleep":
                 task.reason, task.limits.request, task.limits.wake_at = None, request, until
                 model.to_pending(task, position)
 

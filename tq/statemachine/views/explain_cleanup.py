@@ -98,8 +98,8 @@ def _explain_unfinished(txn: ReadTxn, descendants: list[Task], facts: WireFacts)
         [child.id, queue_and_type(txn, child)[1], child.state.name.lower()] for child in children[:CHILDREN_SHOWN]
     ]
     id, type_, state = facts["unfinished_children"][0]
-    others = f" ({len(children) - 1:,} more unfinished)" if children[1:] else ""
-    return f"; its child {type_!r} (task {id.hex()}) is still {state}{others}"
+    others = f", and {len(children) - 1:,} more" if children[1:] else ""
+    return f"; it has a child that is still {state}, {type_!r} (task {id.hex()}){others}"
 
 
 class _Search:
