@@ -16,6 +16,7 @@ import pytest
 
 from tests.integration.cluster.pages import FILE_NAME, blocks, commands, matches
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually, find_free_ports
+from tests.support.example_warnings import check_log
 from tests.support.postgresql import postgresql
 from tests.support.programs import program
 from tq import Client
@@ -86,6 +87,7 @@ class Terminal:
                 )
                 assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
                 assert real_broker_warning.MESSAGE not in done.stdout + done.stderr
+                check_log(done.stdout + done.stderr)
                 assert not expected or matches(done.stdout.splitlines(), expected), done.stdout
 
     def start(self, name: str, command: str, marker: str) -> Process:
@@ -124,6 +126,8 @@ def test_guide_works_and_its_shop_sends_each_receipt_once(terminal: Terminal) ->
     eventually("the receipt is sent", lambda: 1 in terminal.count_receipts(), terminal.running["dev"], WAIT_S)
     terminal.running["web"].stop()
     terminal.running["dev"].stop()
+    for process in terminal.sandbox.processes:
+        check_log(process.log.read_text())
     check_shop_in_production(terminal)
 
 
