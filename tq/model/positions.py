@@ -47,11 +47,6 @@ FAIL_IS_UNMET: Final = 3
 FAIL_FACTS: Final = 4
 FAIL_IS_SHARED: Final = 5
 
-# The body of WAIT: [[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?].
-WAIT_AWAITED: Final = 0
-WAIT_MADE_PROGRESS: Final = 2
-WAIT_OTHER_CHILDREN: Final = 3
-
 # The error of an attempt: [type, message, traceback].
 ERROR_TYPE: Final = 0
 ERROR_MESSAGE: Final = 1

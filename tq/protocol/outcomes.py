@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
-from tq.model.failure_facts import FailureFacts
-from tq.model.positions import COMPLETE_RESULT, FAIL_FACTS, FAIL_IS_SHARED, WAIT_AWAITED, WAIT_OTHER_CHILDREN
+from tq.model.positions import COMPLETE_RESULT
+from tq.model.reports import FailureBody as FailureBody
+from tq.model.reports import LimitedBody, WaitBody
+from tq.model.reports import OutcomeItem as OutcomeItem
 from tq.model.views import AttemptError
 
 ITEM_BYTES: Final = 64  # the size of an item without its body
@@ -33,45 +35,6 @@ class AttemptOutcome(NamedTuple):
 
     kind: int
     body: Any = None
-
-
-class OutcomeItem(NamedTuple):
-    """An outcome with the attempt that it belongs to. A ``TaskResult`` has an array of these fields for each one."""
-
-    id: bytes
-    fence: int
-    kind: int
-    body: Any = None
-
-
-class FailureBody(NamedTuple):
-    """The body of a FAIL outcome. ``enums.Outcome.FAIL`` describes its optional fields."""
-
-    error: AttemptError
-    is_permanent: bool
-    retry_after_ms: int | None = None
-    is_unmet: bool | None = None
-    facts: FailureFacts | None = None
-    is_shared: bool = False
-
-    @classmethod
-    def decode(cls, body: Sequence[Any]) -> FailureBody:
-        """Decode the wire form, ignoring any fields that a newer version has appended."""
-        error, *others = body[:FAIL_FACTS]
-        failure = cls(AttemptError.decode(error), *others)
-        if len(body) <= FAIL_FACTS:
-            return failure
-        is_shared = len(body) > FAIL_IS_SHARED and body[FAIL_IS_SHARED] is True
-        return failure._replace(facts=FailureFacts(*body[FAIL_FACTS]), is_shared=is_shared)
-
-    def encode(self) -> list[Any]:
-        """Return the wire form."""
-        body = [list(self.error), self.is_permanent, self.retry_after_ms]
-        if self.is_shared:
-            return [*body, self.is_unmet, list(self.facts or FailureFacts()), True]
-        if self.facts is not None:
-            return [*body, self.is_unmet, list(self.facts)]
-        return body if self.is_unmet is None else [*body, self.is_unmet]
 
 
 def build_completion(content_type: str, result: bytes) -> AttemptOutcome:
@@ -120,16 +83,17 @@ def estimate_size(item: OutcomeItem) -> int:
     if outcome == PAUSE:
         return ITEM_BYTES + len(cbor.dumps(body))
     if outcome == LIMITED:
-        adopted, wait = body
-        return len(cbor.dumps(adopted)) + estimate_size(OutcomeItem(_id, _fence, WAIT, wait))
+        adopted, wait = LimitedBody.decode(body)
+        return ITEM_BYTES + len(cbor.dumps(adopted)) + (0 if wait is None else _wait_bytes(wait))
     if outcome == WAIT:
-        # The last two fields of a wait are optional, so empty tuples stand in for them.
-        other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()
-        awaited_count = len(body[WAIT_AWAITED]) + len(signals)
-        return ITEM_BYTES + AWAITED_BYTES * awaited_count + limits.ID_BYTES * len(other_children)
+        return ITEM_BYTES + _wait_bytes(WaitBody.decode(body))
     failure = FailureBody.decode(body)
     reason_bytes = 0 if failure.facts is None else 4 * len(failure.facts.no_retry_reason)
     return ITEM_BYTES + min(4 * sum(map(len, failure.error)), limits.ERROR_TEXT_BYTES_MAX) + reason_bytes
+
+
+def _wait_bytes(wait: WaitBody) -> int:
+    return AWAITED_BYTES * wait.awaited_count + limits.ID_BYTES * len(wait.other_children or ())
 
 
 def count_fitting(sizes: Iterable[int]) -> int:

@@ -7,9 +7,8 @@ SubmitItem
     ``0`` if the task was created and is pending, which is the common case. Otherwise ``[SubmitOutcome, state, id,
     error]``, where the last three can be None. For a duplicate, the ID and state are those of the existing task. The
     error is in ``tq.errors.to_wire`` form.
-ReportItem (also for checkpoints and step records)
-    ``0`` for applied, ``1`` for already applied, or ``[2, state | None]`` for stale. The state is the task's current
-    state, or None for an unknown ID. A completion that beats a cancellation is applied normally.
+ReportStatus
+    See ``tq.model.reports``. A completion that beats a cancellation is applied normally.
 Grant
     The fields of a ``ClaimedTask``, up to the last one that the task needs.
 CancelItem, RetryItem, PurgeItem

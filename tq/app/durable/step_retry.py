@@ -33,6 +33,7 @@ from tq.client.task_records import Retry
 from tq.client.validation import duration_ms
 from tq.model import step_record
 from tq.model.enums import FAIL
+from tq.model.reports import FailureBody
 from tq.model.step_record import Kind
 from tq.util.seconds import Seconds
 from tq.worker.attempts.outcomes import outcome_of_error
@@ -144,14 +145,16 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
     kind, body = outcome_of_error(error, context.give_up_on)
     if kind != FAIL:  # The step has snoozed the task.
         return None
-    (error_type, message, _traceback), is_permanent, requested_ms, *_more = body
+    failure = FailureBody.decode(body)
     record = step_record.encode_try(call.key, call.name, call.elapsed_ms)
-    if is_permanent or failed_tries >= policy.retry.max_attempts:
+    if failure.is_permanent or failed_tries >= policy.retry.max_attempts:
         if failed_tries > 1:
             call.append(record, continues=False, tries=0)
         return None
-    backoff_ms: int = policy.backoff_ms(failed_tries, call.step_id()) if requested_ms is None else requested_ms
+    backoff_ms = failure.retry_after_ms
+    if backoff_ms is None:
+        backoff_ms = policy.backoff_ms(failed_tries, call.step_id())
     # The error is stored as [type, message, traceback], with an empty traceback.
-    fields = [error_type, message[:MESSAGE_CHARS_MAX], ""]
+    fields = [failure.error.type, failure.error.message[:MESSAGE_CHARS_MAX], ""]
     call.append(record, continues=False, tries=failed_tries, for_ms=backoff_ms, error=fields)
     return backoff_ms

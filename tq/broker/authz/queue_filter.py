@@ -17,9 +17,10 @@ from tq.broker.core.requester import Requester
 from tq.broker.leader.leases import LeaseTable
 from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model import task_spec
-from tq.model.enums import FAIL, FOLLOW, LIMITED, PROMISE_KEY_HEADER, WAIT, ReportOutcome
+from tq.model.enums import FAIL, FOLLOW, LIMITED, PROMISE_KEY_HEADER, WAIT
 from tq.model.positions import ITEM_ID
-from tq.model.views import ViewT
+from tq.model.reports import FailureBody, FollowBody, LimitedBody, WaitBody, stale_status
+from tq.model.views import AttemptError, ViewT
 from tq.protocol.access import restricted_names
 from tq.statemachine import stored_text
 from tq.statemachine.schedules.schedule_spec import NO_ID
@@ -235,30 +236,28 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
     """
     id, fence, outcome, body = item
     if outcome == FOLLOW:
-        target_id, *_ = body
+        target_id = FollowBody(*body).delegate_id
         if not is_task_visible(txn, requester, target_id):
             error_type, message = delegation.missing_target_error(target_id)
-            error = [error_type, message.render(), ""]  # The traceback is empty.
-            is_permanent, retry_after_ms = True, None
-            return [id, fence, FAIL, [error, is_permanent, retry_after_ms]]
+            return [
+                id,
+                fence,
+                FAIL,
+                FailureBody(AttemptError(error_type, message.render()), is_permanent=True).encode(),
+            ]
     if outcome == LIMITED:
-        adopted, wait = body
+        adopted, wait = LimitedBody.decode(body)
         if wait is not None:
-            *_, wait = _redact_outcome(txn, requester, [id, fence, WAIT, wait])
-        return [id, fence, outcome, [adopted, wait]]
+            return [id, fence, outcome, LimitedBody(adopted, _redact_wait(txn, requester, wait)).encode()]
     if outcome == WAIT:
-        awaited, wake_ms, made_progress, *optional_fields = body
-        # Two optional fields can follow: the IDs of the task's other children, and the signals that it waits for. Each
-        # is kept in a list of zero or one items, so that an absent field stays absent.
-        children_field, signals_field = optional_fields[:1], optional_fields[1:]
-        visible_awaited = [
-            [task_id if is_task_visible(txn, requester, task_id) else NO_ID, is_child] for task_id, is_child in awaited
-        ]
-        visible_children_field = [
-            [task_id for task_id in ids if is_task_visible(txn, requester, task_id)] for ids in children_field
-        ]
-        return [id, fence, outcome, [visible_awaited, wake_ms, made_progress, *visible_children_field, *signals_field]]
+        return [id, fence, outcome, _redact_wait(txn, requester, WaitBody.decode(body)).encode()]
     return item
+
+
+def _redact_wait(txn: ReadTxn, requester: Requester, wait: WaitBody) -> WaitBody:
+    awaited = [(id if is_task_visible(txn, requester, id) else NO_ID, is_child) for id, is_child in wait.awaited]
+    children = wait.other_children and [id for id in wait.other_children if is_task_visible(txn, requester, id)]
+    return wait._replace(awaited=awaited, other_children=children)
 
 
 # ---- submissions ------------------------------------------------------------------------------------------
@@ -299,4 +298,4 @@ def find_hidden_specs(
     return hidden
 
 
-_STALE_RESULT = [int(ReportOutcome.STALE), None]
+_STALE_RESULT = stale_status(None)

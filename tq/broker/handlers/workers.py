@@ -39,7 +39,8 @@ from tq.model.declared_options import KEY_MARK
 from tq.model.divergence import Divergence
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT, Feature
 from tq.model.failure_facts import REASON_CHARS_MAX
-from tq.model.positions import FAIL_FACTS, WAIT_AWAITED
+from tq.model.positions import FAIL_FACTS
+from tq.model.reports import LimitedBody, WaitBody
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
@@ -258,17 +259,15 @@ class WorkerHandlers:
         continues = False
         for _id, _fence, outcome, body in items:
             if outcome == LIMITED:
-                adopted, wait = body
+                adopted, wait = LimitedBody.decode(body)
                 check_queues(requester, [name for name, _key, _cost in adopted if not name.startswith(KEY_MARK)])
                 secret_scan.check_text(adopted)
                 size += len(cbor.dumps(body))
-                awaited_count += 0 if wait is None else len(wait[WAIT_AWAITED])
-            # WAIT suspends a durable task until the ``awaited`` tasks finish or one of its signals arrives.
+                awaited_count += 0 if wait is None else len(wait.awaited)
             elif outcome == WAIT:
-                awaited, _wake_ms, _made_progress, *optional_fields = body
-                other_children, signals = [*optional_fields, (), ()][:2]  # A missing field counts as empty.
-                awaited_count += len(awaited) + len(signals)
-                size += limits.ID_BYTES * len(other_children)
+                wait = WaitBody.decode(body)
+                awaited_count += wait.awaited_count
+                size += limits.ID_BYTES * len(wait.other_children or ())
             elif outcome in (COMPLETE, CONTINUE):
                 _content_type, data = body
                 size += len(data)

@@ -37,6 +37,7 @@ from tq.client.validation import (
 )
 from tq.errors import InvalidRequest, StaleFence, TqError
 from tq.model.enums import CANCELLED, RELEASE, SNOOZE
+from tq.model.reports import Rejection, ReportStatus
 from tq.protocol import messages as m
 from tq.protocol import outcomes
 from tq.protocol.grants import decode_grants
@@ -647,15 +648,14 @@ def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
     raise InvalidRequest.of("task", task, "must be a task returned by `claim()`, or an (id, fence) tuple")
 
 
-def _decode_report_result(id: bytes, fence: int, response: Any) -> ReportResult:
+def _decode_report_result(id: bytes, fence: int, response: ReportStatus) -> ReportResult:
     """Decode the broker's response to a task outcome that it did not apply.
 
-    The response 1 means that the same outcome was reported before. Any other response means that the worker's fencing
-    token is stale, and contains the task's current state.
+    Either the same outcome was reported before, or the worker's fencing token is stale.
     """
-    if response == 1:
+    if isinstance(response, int):
         return "already"
-    state = state_name(response[1])
+    state = state_name(Rejection.decode(response).state)
     current_state = "no longer exists" if state is None else f"is now {state}"
     return StaleFence(
         f"the report for task {to_text(id)} was discarded because fencing token {fence} is stale. The task "

@@ -13,7 +13,7 @@ from typing import Any
 from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import EventKind, Outcome, ReportOutcome
-from tq.model.positions import FAIL_IS_SHARED
+from tq.model.reports import FailureBody
 from tq.protocol.grants import decode_grants
 from tq.sim.checkers.tasks import Violation
 from tq.statemachine import commands as c
@@ -51,7 +51,7 @@ class BatchChecker:
                         continue
                     if outcome == Outcome.COMPLETE:
                         results[fence] = body
-                    elif outcome == Outcome.FAIL and not any(body[FAIL_IS_SHARED:]):
+                    elif outcome == Outcome.FAIL and not FailureBody.decode(body).is_shared:
                         failed_alone.add(fence)
         for kind, id, _queue, _type, fence, reason in applied.events:
             if fence not in self._batches:

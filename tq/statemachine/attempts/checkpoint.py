@@ -11,9 +11,10 @@ when the task finishes.
 from __future__ import annotations
 
 import struct
-from typing import Any, Final
+from typing import Final
 
 from tq.model.enums import ReportOutcome, State
+from tq.model.reports import ReportStatus, stale_status
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Checkpoint
 from tq.statemachine.durable import step_log
@@ -27,16 +28,15 @@ _HEADER: Final = struct.Struct(">QQ?")
 
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
-_STALE: Final = int(ReportOutcome.STALE)
 
 
-def save_checkpoints(ctx: ApplyContext, command: Checkpoint) -> list[Any]:
+def save_checkpoints(ctx: ApplyContext, command: Checkpoint) -> list[ReportStatus]:
     """Store each ``[task ID, fencing token, sequence number, data]`` item, and return one response item for each."""
     # The types of the items were checked when the command was decoded.
     return [_save_checkpoint(ctx, *item) for item in command.items]  # type: ignore[arg-type]
 
 
-def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
+def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> ReportStatus:
     """Store the checkpoint of a running attempt, and return the response item for the worker.
 
     The response is ``[STALE, state]`` if the task is not running under the fencing token ``fence``. It is ALREADY if
@@ -45,10 +45,10 @@ def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        return [_STALE, None]
+        return stale_status(None)
     task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
-        return [_STALE, int(task.state)]
+        return stale_status(task.state)
     key = keys.checkpoint(id)
     if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         stored = txn.get(Table.HISTORY, key)

@@ -54,7 +54,7 @@ def record(
     kind: str,
     outcome: int | None,
     error: list[str] | None,
-    facts: list[Any] | None = None,
+    facts: FailureFacts | None = None,
 ) -> None:
     """Append the row for the attempt that is ending now. The caller saves the task.
 
@@ -63,7 +63,7 @@ def record(
     """
     times = 1  # The repeat count. It grows only in the rows that record late, rejected reports.
     row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, times]
-    _append(ctx.txn, task, row if facts is None else [*row, facts])
+    _append(ctx.txn, task, row if facts is None else [*row, list(facts)])
 
 
 def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:

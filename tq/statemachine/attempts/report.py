@@ -18,14 +18,17 @@ from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import FOLLOW, LIMITED, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
 from tq.model.positions import (
-    FAIL_ERROR,
-    FAIL_FACTS,
-    FAIL_IS_SHARED,
-    FAIL_RETRY_AFTER_MS,
     ITEM_ID,
     ITEM_OUTCOME,
-    WAIT_AWAITED,
-    WAIT_MADE_PROGRESS,
+)
+from tq.model.reports import (
+    FailureBody,
+    FollowBody,
+    LimitedBody,
+    OutcomeItem,
+    ReportStatus,
+    WaitBody,
+    stale_status,
 )
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
@@ -34,7 +37,6 @@ from tq.statemachine.attempts.error_text import truncate_error, unpack_error
 from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
 from tq.statemachine.durable import cleanup_record, continue_as_new, pause, pause_record, signals, suspend
-from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import adoption, charges, key_limits, queue_limits, step_requests, task_limits
 from tq.statemachine.log_formats import LIMITED_PREFETCH_FORMAT
 from tq.statemachine.tasks import retained_bytes
@@ -55,30 +57,28 @@ from tq.statemachine.workflows import delegation
 from tq.store import keys
 from tq.store.tables import Table
 
-ReportItem = Any  # See results.py.
-
 _COMPLETE: Final = int(Outcome.COMPLETE)
 _COMPLETED_EVENT: Final = int(EventKind.COMPLETED)
 _RUNNING: Final = int(State.RUNNING)
 _COMPLETED: Final = int(State.COMPLETED)
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
-_STALE: Final = int(ReportOutcome.STALE)
+_OUTCOME_BY_CODE: Final = {int(outcome): outcome for outcome in Outcome}  # This is faster than calling `Outcome`.
 _WORKER_REASONS: Final = (Reason.PERMANENT, Reason.UNMET, Reason.FUTILE)
 _CONFIRMS_CANCEL: Final = (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE, Outcome.LIMITED)
 _GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.LIMITED)
 
 
-def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
+def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
     """Apply a batch of attempt outcomes from a worker, and return for each whether it was applied, a repeat or stale.
 
     Successful completions of tasks without special options are the hot case. Their packed headers are patched in the
     loop, and their rows are written in bulk afterwards. Tasks whose headers start with the same bytes share a
     ``HeaderClass``, so those bytes are parsed once. All other items go through ``_report_one``.
     """
-    items: list[list[Any]] = command.items
+    items: list[list[Any]] = command.items  # Encoded `OutcomeItem` records, which only the general path decodes.
     session, random_bits = command.session, command.draw
-    ids = [item[ITEM_ID] for item in items]
+    ids: list[bytes] = [item[ITEM_ID] for item in items]
     # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
@@ -88,7 +88,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         # waiter.
         or not {FOLLOW, WAIT, LIMITED}.isdisjoint([item[ITEM_OUTCOME] for item in items])
     )
-    headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
+    headers: dict[bytes, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
     # The loop is hot, so look these functions and values up once.
     unpack, pack, pack_ended = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_ended
     dumps_bytes = cbor.dumps_bytes
@@ -104,7 +104,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     header_classes: dict[bytes, HeaderClass | None] = {}  # By header prefix. None means the general path.
     ended_at = keys.pack_u64(time_ms)
     completions_by_session: dict[bytes, int] = {}
-    responses: list[ReportItem] = []
+    responses: list[ReportStatus] = []
     current_class: HeaderClass | None = None  # The class whose run of events is being extended.
     completed_ids: list[bytes] = []
     fences: list[int] = []
@@ -112,7 +112,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         raw = headers.get(id)
         if raw is None or outcome != _COMPLETE:
             current_class = None
-            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, item_index))
+            responses.append(_report_one(ctx, session, OutcomeItem(id, fence, outcome, body), random_bits, item_index))
             continue
         prefix, attempt, crashes, counts, current_fence, started, _, spec_bytes = unpack(raw)
         if prefix not in header_classes:
@@ -120,7 +120,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         header_class = header_classes[prefix]
         if header_class is None or current_fence != fence:
             current_class = None
-            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, item_index))
+            responses.append(_report_one(ctx, session, OutcomeItem(id, fence, outcome, body), random_bits, item_index))
             continue
         # Rebuild the front of the header with the state COMPLETED and the end time.
         front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started, ended_at, spec_bytes)
@@ -206,43 +206,43 @@ def _parse_header_class(ctx: ApplyContext, prefix: bytes) -> HeaderClass | None:
 
 
 def _report_one(
-    ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, item_index: int
-) -> ReportItem:
-    """Apply one outcome that a worker reported, and return APPLIED, ALREADY or ``[STALE, state]``.
+    ctx: ApplyContext, session: bytes, item: OutcomeItem, random_bits: int, item_index: int
+) -> ReportStatus:
+    """Apply one outcome that a worker reported, and return APPLIED, ALREADY or STALE.
 
-    The outcome is applied if the task is still running under the fencing token ``fence``. Otherwise the response is
+    The outcome is applied if the task is still running under the item's fencing token. Otherwise the response is
     ALREADY if the report repeats the outcome that was recorded for that attempt, and STALE if it does not.
 
     ``random_bits`` and ``item_index`` determine the jitter of a retry's backoff.
     """
-    task = load(ctx, id)
+    task, fence, outcome = load(ctx, item.id), item.fence, _OUTCOME_BY_CODE[item.kind]
     if task is None:
-        return [_STALE, None]
+        return stale_status(None)
     if task.state is State.RUNNING and task.fence == fence:
-        _apply_outcome(ctx, task, Outcome(outcome), body, random_bits, item_index)
+        _apply_outcome(ctx, task, outcome, item.body, random_bits, item_index)
         return _APPLIED
     # Look for an earlier report of this outcome. A completion shows in the task's state, a suspension or pause has its
     # own record, and any other outcome is in the attempt history.
     if task.state is State.COMPLETED and task.fence == fence:
         was_reported = outcome == Outcome.COMPLETE
     elif (
-        (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body))
-        or (outcome == Outcome.PAUSE and pause.is_repeat(ctx, task, fence, body))
+        (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, WaitBody.decode(item.body)))
+        or (outcome == Outcome.PAUSE and pause.is_repeat(ctx, task, fence, item.body))
         or (outcome == Outcome.LIMITED and step_requests.is_repeat(ctx, task, fence))
     ):
         return _ALREADY
     else:
-        was_reported = history.find_report(ctx.txn, task, fence, outcome) is not None
+        was_reported = history.find_report(ctx.txn, task, fence, item.kind) is not None
     if was_reported:
-        return _ALREADY if _matches_recorded_outcome(ctx, task, fence, outcome, body) else [_STALE, int(task.state)]
+        return _ALREADY if _matches_recorded_outcome(ctx, task, item) else stale_status(task.state)
     # The attempt lost its lease before it reported this outcome. Note the late report in the task's history.
-    history.record_stale(ctx, task, session, fence, outcome)
+    history.record_stale(ctx, task, session, fence, item.kind)
     save(ctx, task)
     emit(ctx, EventKind.STALE_REFUSED, task, fence)
-    return [_STALE, int(task.state)]
+    return stale_status(task.state)
 
 
-def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome: int, body: Any) -> bool:
+def _matches_recorded_outcome(ctx: ApplyContext, task: Task, item: OutcomeItem) -> bool:
     """Return whether a repeated outcome of the same kind also has the content that was recorded for this fence.
 
     Repeats are routine, because responses get lost. But a worker that reports different content must learn that it did
@@ -251,6 +251,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     Only what is still stored can be compared: the result until it expires, the truncated error, and the task's state as
     long as that follows from the outcome alone. A repeat matches unless one of these contradicts it.
     """
+    _id, fence, outcome, body = item
     # A result that has expired cannot be compared, so it counts as a match.
     if outcome == Outcome.COMPLETE:
         result = ctx.txn.get(Table.RESULTS, task.id)
@@ -265,7 +266,8 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return delay_ms is None or error is not None or delay_ms == _snooze_delay_ms(task, body)
     if outcome != Outcome.FAIL:
         return True
-    reported_error, _permanent, retry_after_ms, *_ = body
+    failure = FailureBody.decode(body)
+    reported_error, retry_after_ms = list(failure.error), failure.retry_after_ms
     # A leader "packs" an error by moving the excess of a long message into the traceback. An older leader does not, so
     # compare both forms.
     if (
@@ -281,31 +283,12 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return True
     # The report and the task must agree on why the failure is permanent. Reasons that no worker can report count as
     # none.
-    if _final_reason(body) != (reason if reason in _WORKER_REASONS else Reason.NONE):
+    if failure.final_reason != (reason if reason in _WORKER_REASONS else Reason.NONE):
         return False
     if delay_ms is None:
         return True
     # The task's delay must equal the one that the worker requested, or else fit the task's retry policy.
     return is_possible_backoff(ctx, task, attempt, delay_ms) if retry_after_ms is None else delay_ms == retry_after_ms
-
-
-def _final_reason(body: list[Any]) -> Reason:
-    """Return why a reported failure must not be retried, or ``Reason.NONE`` if it may be.
-
-    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag, which may be None.
-    For a permanent failure, the reason
-    is:
-
-    - PERMANENT without the flag: the application gave up.
-    - UNMET if the flag is true: a task that this one awaited did not complete.
-    - FUTILE if the flag is false: tq determined that another attempt would fail in the same way.
-    """
-    _error, permanent, _retry_after_ms, is_unmet, *_ = *body, None
-    if not permanent:
-        return Reason.NONE
-    if is_unmet is None:
-        return Reason.PERMANENT
-    return Reason.UNMET if is_unmet else Reason.FUTILE
 
 
 def _apply_outcome(
@@ -326,28 +309,19 @@ def _apply_outcome(
         # The sender of a signal can ask for a new task to receive the signal if this task never reads it.
         signals.forward_unread(ctx, task)
     elif outcome is Outcome.FAIL:
-        fail(
-            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, item_index, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS],
-            facts=body[FAIL_FACTS] if len(body) > FAIL_FACTS else None, is_shared=True in body[FAIL_IS_SHARED:],
-        )  # fmt: skip
+        _fail(ctx, task, FailureBody.decode(body), random_bits, item_index)
     elif outcome is Outcome.SNOOZE:
         _snooze(ctx, task, body, random_bits, item_index)
     elif outcome is Outcome.FOLLOW and not task.is_cancelling:
-        # The task will run again, and receive the delegate's result as the input named ``parameter``.
-        delegate_id, parameter = body
-        error = delegation.validate(ctx, task, delegate_id)
-        if error is None:
-            delegation.delegate(ctx, task, delegate_id, parameter)
-        else:
-            fail(ctx, task, history.FAILED, outcome, error, random_bits, item_index, final_reason=Reason.PERMANENT)
+        _follow(ctx, task, FollowBody(*body), random_bits, item_index)
     elif outcome is Outcome.CONTINUE and not task.is_cancelling:
         spec_error = continue_as_new.restart(ctx, task, body)
         if spec_error is not None:
             fail(ctx, task, history.FAILED, outcome, spec_error, random_bits, item_index, final_reason=Reason.FUTILE)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
-        _suspend(ctx, task, body, random_bits, item_index)
+        _suspend(ctx, task, WaitBody.decode(body), random_bits, item_index)
     elif outcome is Outcome.LIMITED and not task.is_cancelling:
-        _wait_for_limits(ctx, task, body, random_bits, item_index)
+        _wait_for_limits(ctx, task, LimitedBody.decode(body), random_bits, item_index)
     elif outcome is Outcome.PAUSE and not task.is_cancelling:
         if pause.can_pause(ctx, task, body):
             pause.pause_task(ctx, task, body)
@@ -356,47 +330,68 @@ def _apply_outcome(
     else:
         # The worker gave the task back, or the task is being cancelled. A cancelled task that wanted to suspend will
         # never collect the results of its children, so cancel them too.
-        if outcome is Outcome.LIMITED:
-            _adopted, body = body
-        if outcome in (Outcome.WAIT, Outcome.LIMITED) and body is not None:
-            # The ``Suspension`` is not stored. It only decodes the list of children from the body.
-            queue_child_cancellations(
-                ctx, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
-            )
+        if outcome in (Outcome.WAIT, Outcome.LIMITED):
+            wait = WaitBody.decode(body) if outcome is Outcome.WAIT else LimitedBody.decode(body).wait
+            if wait is not None:
+                queue_child_cancellations(ctx, task, wait.children, limits.CANCEL_GRACE_MS_DEFAULT)
         release(ctx, task, outcome)
 
 
-def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, item_index: int) -> None:
+def _fail(ctx: ApplyContext, task: Task, failure: FailureBody, random_bits: int, item_index: int) -> None:
+    fail(
+        ctx,
+        task,
+        history.FAILED,
+        Outcome.FAIL,
+        truncate_error(list(failure.error)),
+        random_bits,
+        item_index,
+        final_reason=failure.final_reason,
+        retry_after_ms=failure.retry_after_ms,
+        facts=failure.facts,
+        is_shared=failure.is_shared,
+    )
+
+
+def _follow(ctx: ApplyContext, task: Task, follow: FollowBody, random_bits: int, item_index: int) -> None:
+    """Delegate the task's result to another task or group, or fail the task permanently if that is not possible."""
+    error = delegation.validate(ctx, task, follow.delegate_id)
+    if error is None:
+        delegation.delegate(ctx, task, follow.delegate_id, follow.parameter)
+    else:
+        fail(ctx, task, history.FAILED, Outcome.FOLLOW, error, random_bits, item_index, final_reason=Reason.PERMANENT)
+
+
+def _suspend(ctx: ApplyContext, task: Task, wait: WaitBody, random_bits: int, item_index: int) -> None:
     """Suspend a durable task that reported a WAIT outcome.
 
     The attempt fails instead if it made no progress and the task has no attempts left. It also fails if waiting would
     deadlock, and is then not retried, because the next attempt would do the same (FUTILE). ``random_bits`` and
     ``item_index`` determine the jitter of a retry's backoff.
     """
-    deadlock_error = suspend.validate(ctx, task, body[WAIT_AWAITED])
+    deadlock_error = suspend.validate(ctx, task, wait)
     if deadlock_error is not None:
         fail(
             ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, item_index, final_reason=Reason.FUTILE
         )
-    elif not body[WAIT_MADE_PROGRESS] and task.attempt >= task.attempts_max:
+    elif not wait.has_progressed and task.attempt >= task.attempts_max:
         fail(ctx, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, random_bits, item_index)
     else:
-        suspend.suspend_task(ctx, task, body)
+        suspend.suspend_task(ctx, task, wait)
 
 
-def _wait_for_limits(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, item_index: int) -> None:
+def _wait_for_limits(ctx: ApplyContext, task: Task, body: LimitedBody, random_bits: int, item_index: int) -> None:
     """Return a task that reported LIMITED to its queue, with the limits that it has adopted or that a step needs."""
-    adopted, wait = body
-    if adopted:
-        error = _adopt_limits(ctx, task, adopted)
+    if body.adopted:
+        error = _adopt_limits(ctx, task, body.adopted)
     else:
         pause_record.clear(ctx, task)
-        wait = wait or [[], None, True]
-        error = suspend.validate(ctx, task, wait[WAIT_AWAITED])
+        wait = body.wait or WaitBody(awaited=[])
+        error = suspend.validate(ctx, task, wait)
+        if error is None:
+            step_requests.wait_in_queue(ctx, task, wait)
     if error is not None:
         fail(ctx, task, history.FAILED, Outcome.LIMITED, error, random_bits, item_index, final_reason=Reason.FUTILE)
-    elif not adopted:
-        step_requests.wait_in_queue(ctx, task, wait)
 
 
 def _adopt_limits(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> stored_text.BrokerError | None:

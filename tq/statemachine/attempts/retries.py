@@ -7,9 +7,10 @@ one batch are not all retried together. All arithmetic uses integers, so every n
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from tq.model.enums import EventKind, Reason, State
+from tq.model.failure_facts import FailureFacts
 from tq.model.task_spec import Retry
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
@@ -37,7 +38,7 @@ def fail(
     *,
     final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
-    facts: list[Any] | None = None,
+    facts: FailureFacts | None = None,
     is_shared: bool = False,
 ) -> None:
     """Record a failed attempt, and schedule a retry or finish the task.

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import ReportOutcome, State
+from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.value_record import ValueWrite
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import ValuesSet
@@ -25,8 +26,6 @@ from tq.store.txn import ReadTxn
 
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
-_STALE: Final = int(ReportOutcome.STALE)
-_TOO_MANY_VALUES: Final = int(ReportOutcome.TOO_MANY_VALUES)
 
 
 class DirectoryEntry(NamedTuple):
@@ -40,23 +39,23 @@ class DirectoryEntry(NamedTuple):
     number: int
 
 
-def set_values(ctx: ApplyContext, command: ValuesSet) -> list[Any]:
+def set_values(ctx: ApplyContext, command: ValuesSet) -> list[ReportStatus]:
     """Apply each ``[task ID, fencing token, *write]`` item, and return one response item for each."""
     items: list[list[Any]] = command.items
     return [_set_value(ctx, id, fence, ValueWrite._make(fields)) for id, fence, *fields in items]
 
 
-def _set_value(ctx: ApplyContext, id: bytes, fence: int, value: ValueWrite) -> Any:
+def _set_value(ctx: ApplyContext, id: bytes, fence: int, value: ValueWrite) -> ReportStatus:
     raw = ctx.txn.get(Table.TASKS, id)
     if raw is None:
-        return [_STALE, None]
+        return stale_status(None)
     task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
-        return [_STALE, int(task.state)]
+        return stale_status(task.state)
     return write(ctx, task, value)
 
 
-def write(ctx: ApplyContext, task: t.Task, value: ValueWrite) -> Any:
+def write(ctx: ApplyContext, task: t.Task, value: ValueWrite) -> ReportStatus:
     """Store a value for the task's running attempt, and return the response item.
 
     The item is ALREADY if the stored value is at least as new, and a list if the task has no room for another name.
@@ -64,7 +63,7 @@ def write(ctx: ApplyContext, task: t.Task, value: ValueWrite) -> Any:
     directory = read_directory(ctx.txn, task)
     slot = next((slot for slot, entry in enumerate(directory) if entry.name == value.name), len(directory))
     if slot == limits.TASK_VALUES_MAX:
-        return [_TOO_MANY_VALUES, None]
+        return Rejection(ReportOutcome.TOO_MANY_VALUES).encode()
     if slot < len(directory) and (directory[slot].fence, directory[slot].number) >= (task.fence, value.number):
         return _ALREADY
     directory[slot : slot + 1] = [

@@ -136,7 +136,7 @@ class ClaimAhead(Claim):
 
 @attrs.frozen
 class Report(Command):
-    """Record the outcomes of attempts. The response has one ReportItem per item."""
+    """Record the outcomes of attempts. The response has one ReportStatus per item."""
 
     OP = Op.REPORT
     session: f.Id
@@ -192,7 +192,7 @@ class LeasesExpire(Command):
 
 @attrs.frozen
 class Checkpoint(Command):
-    """Save data from running attempts for later attempts. The response has one ReportItem per item.
+    """Save data from running attempts for later attempts. The response has one ReportStatus per item.
 
     ``number`` increases within an attempt, and ALREADY means that this checkpoint or a later one is stored. A ``data``
     of None clears the checkpoint.
@@ -205,7 +205,7 @@ class Checkpoint(Command):
 
 @attrs.frozen
 class ValuesSet(Command):
-    """Store values of running tasks (``attempts/values.py``). The response has one ReportItem per item."""
+    """Store values of running tasks (``attempts/values.py``). The response has one ReportStatus per item."""
 
     OP = Op.VALUES_SET
     SINCE = VALUES_FORMAT

@@ -30,6 +30,7 @@ from tq.model import cbor, signal_record, value_record
 from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
+from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
@@ -90,8 +91,6 @@ _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 RECORD_COST_BYTES: Final = 4 * limits.KIB
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
-_STALE: Final = int(ReportOutcome.STALE)
-_FULL: Final = int(ReportOutcome.FULL)
 _EMPTY_HEADER: Final = Header()
 TIME_BYTES: Final = 8  # The log time that precedes each record.
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
@@ -116,7 +115,7 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
 
 def _append_step(
     ctx: ApplyContext, id: bytes, fence: int, number: int, record: bytes, undo: bytes | None, has_progressed: bool
-) -> Any:
+) -> ReportStatus:
     """Append record ``number`` to the step log of the running task ``id``, with an optional compensation (``undo``).
 
     ``has_progressed`` means that this run got further than all earlier ones, which resets the task's attempt count.
@@ -128,17 +127,17 @@ def _append_step(
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        return [_STALE, None]
+        return stale_status(None)
     task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
-        return [_STALE, int(task.state)]
+        return stale_status(task.state)
     header = read_header(txn, task)
     if number != header.record_count:
-        return _ALREADY if number < header.record_count else [_STALE, int(task.state)]
+        return _ALREADY if number < header.record_count else stale_status(task.state)
     size_bytes = header.size_bytes + len(record) + len(undo or b"")
     undo_count = header.undo_count + (undo is not None)
     if number == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX or undo_count > limits.UNDOS_MAX:
-        return [_FULL, None]
+        return Rejection(ReportOutcome.FULL).encode()
     value = value_record.find_write(record) if ctx.format >= VALUES_FORMAT else None
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
         return status

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from tq.model import cbor
 from tq.model.enums import Reason, State
+from tq.model.reports import WaitBody
 from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
@@ -46,7 +47,8 @@ class Suspension(NamedTuple):
     @property
     def children(self) -> list[bytes]:
         """The IDs of the tasks and groups that the task submitted itself, whether or not it awaits them."""
-        return [*[id for id, is_child in self.items if is_child], *self.other_children]
+        _fence, _position, *body = self
+        return WaitBody.decode(body).children
 
 
 def is_suspended(task: Task) -> bool:

@@ -14,6 +14,7 @@ from tq import limits
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import State
 from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
+from tq.model.reports import WaitBody
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import LimitsAcquire, LimitsSettle
@@ -60,15 +61,12 @@ def settle(ctx: ApplyContext, command: LimitsSettle) -> list[Any]:
     return [ctx.time_ms, [_settle(ctx, Settlement(*item)) for item in command.items]]
 
 
-def wait_in_queue(ctx: ApplyContext, task: Task, wait: list[Any]) -> None:
-    """Release a running task, and make it pending with its open request that can start first.
-
-    ``wait`` is the body of a WAIT outcome.
-    """
+def wait_in_queue(ctx: ApplyContext, task: Task, wait: WaitBody) -> None:
+    """Release a running task, and make it pending with its open request that can start first."""
     request = find_first_request(ctx.txn, key_limits.gates(ctx), task.id)
-    awaited, until_ms, _has_progressed, *more = wait
     # Without a request, the time 0 resumes the task immediately.
-    suspend.suspend_task(ctx, task, [awaited, 0 if request is None else until_ms, True, *more])
+    until_ms = 0 if request is None else wait.until_ms
+    suspend.suspend_task(ctx, task, wait._replace(until_ms=until_ms, has_progressed=True))
     if request is None or task.state is State.PENDING:
         return
     named = task_limits.attach(task)

@@ -18,6 +18,7 @@ from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
 from tq.model.failure_facts import REASON_CHARS_MAX, FailureFacts
 from tq.model.named_limits import uses_to_wire
+from tq.model.reports import LimitedBody
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
@@ -166,7 +167,7 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     # Of an exception group, one member determines the outcome.
     decisive = deciding(error)
     if isinstance(decisive, LimitsMissing):
-        return AttemptOutcome(LIMITED, [uses_to_wire(decisive.uses), None])
+        return AttemptOutcome(LIMITED, LimitedBody(uses_to_wire(decisive.uses)).encode())
     message = error_message(decisive)
     after_ms: int | None = None
     is_permanent = isinstance(decisive, Fatal)

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
 from tq import limits
 from tq.errors import TqError
 from tq.model.enums import ReportOutcome
+from tq.model.reports import Rejection, ReportStatus
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
 from tq.worker.attempts.state import LAZY_INIT_LOCK
@@ -126,8 +127,8 @@ class ValueChannel:
             for rid, batch in self.writes.take_batches(next_rid, now_ms)
         ]
 
-    def on_reply(self, rid: int, statuses: list[Any]) -> None:
+    def on_reply(self, rid: int, statuses: list[ReportStatus]) -> None:
         """Note the response to the request ``rid``. A stale lease needs no error, because it ends the attempt."""
         for pending, status in zip(self.writes.acknowledge(rid), statuses, strict=False):
-            is_full = status.__class__ is list and status[0] == ReportOutcome.TOO_MANY_VALUES
+            is_full = type(status) is list and Rejection.decode(status).reason == ReportOutcome.TOO_MANY_VALUES
             pending.done(too_many_values(pending.write.name) if is_full else None)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from tq.model import handover_record, step_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
+from tq.model.reports import LimitedBody
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
@@ -128,9 +129,10 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
     if step_log.divergence is not None:
         return AttemptOutcome(PAUSE, step_log.divergence.to_body())
     suspension = step_log.waits.suspension
+    assert suspension is not None, "a run stops only if it diverges or is suspended"
     if step_log.waits.is_limited:
-        return AttemptOutcome(LIMITED, [[], suspension])
-    return AttemptOutcome(WAIT, suspension)
+        return AttemptOutcome(LIMITED, LimitedBody(adopted=[], wait=suspension).encode())
+    return AttemptOutcome(WAIT, suspension.encode())
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:

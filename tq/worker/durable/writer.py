@@ -7,12 +7,13 @@ written meanwhile form the next batch. The methods may be called from any thread
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from tq import limits
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.model import step_record
 from tq.model.enums import ReportOutcome
+from tq.model.reports import Rejection, ReportStatus
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Snooze, Stopped
 from tq.worker.attempts.value_outbox import too_many_values
@@ -25,7 +26,7 @@ BATCH_ROWS: Final = 20
 Row = tuple[bytes, bytes | None, bool]
 """A step record, its compensation task or None, and whether it shows that the run has made progress."""
 Condition = Callable[[], bool]
-WriteResult = tuple[int, list[Any]] | TqError
+WriteResult = tuple[int, list[ReportStatus]] | TqError
 """The result of writing a batch: its log time and a report status for each record, or an error."""
 WriteCallback = Callable[[WriteResult], None]
 
@@ -226,22 +227,22 @@ def _translate_rejection(error: TqError) -> BaseException:
     return MemoryLost(f"the broker rejected a write to the task's step history: {error.message}")
 
 
-def _find_row_failure(statuses: list[Any]) -> BaseException | None:
+def _find_row_failure(statuses: list[ReportStatus]) -> BaseException | None:
     """Return the exception for the first record that the broker did not store, or None if it stored all of them.
 
     A full history fails the task permanently (``MemoryLost``). Any other rejection stops this attempt.
     """
     for status in statuses:
-        # The status of a rejected record is a list that starts with the reason.
-        if status.__class__ is list:
-            if status[0] == ReportOutcome.FULL:
+        if type(status) is list:
+            reason = Rejection.decode(status).reason
+            if reason == ReportOutcome.FULL:
                 return MemoryLost(
                     f"the task's step history is full. The limits are {limits.STEP_LOG_ROWS_MAX:,} steps, waits and "
                     f"submissions (`submit_many()` counts as one), {limits.STEP_LOG_BYTES_MAX:,} bytes and "
                     f"{limits.UNDOS_MAX:,} compensations. In a long loop, restart the task with its current "
                     "state from time to time, as in `poll.continue_as_new(state)`."
                 )
-            if status[0] == ReportOutcome.TOO_MANY_VALUES:
+            if reason == ReportOutcome.TOO_MANY_VALUES:
                 return MemoryLost(too_many_values().message)
             return Stopped()  # The lease is stale, so another attempt may be running.
     return None

@@ -69,8 +69,8 @@ class OutcomeReporter:
     def on_reply(self, reply: m.ResultReply) -> None:
         """Handle the broker's reply to a batch of task outcomes, and stop renewing the leases of those tasks.
 
-        The reply has one status per outcome. A status that is a list means that the broker ignored the outcome, because
-        this worker no longer held the task's lease.
+        The reply has one status per outcome. A list is an encoded ``Rejection``: the broker ignored the outcome,
+        because this worker no longer held the task's lease.
         """
         items = self._reports.acknowledge(reply.rid)
         forget_lease = self._attempts.forget_lease
@@ -78,8 +78,7 @@ class OutcomeReporter:
             if status.__class__ is list:
                 self._discard_stale(item)
             else:
-                _id, fence, _kind, _body = item
-                forget_lease(fence)
+                forget_lease(item.fence)
 
     def replace_rejected(self, item: OutcomeItem, error: TqError) -> None:
         """Handle an attempt's outcome that the broker has rejected permanently, such as a result that is invalid.
@@ -115,7 +114,6 @@ class OutcomeReporter:
 
     def _discard_stale(self, item: OutcomeItem) -> None:
         """Drop and log a task's outcome, because this worker no longer holds the task's lease."""
-        id, fence, _kind, _body = item
-        self._attempts.forget_lease(fence)
+        self._attempts.forget_lease(item.fence)
         self._statistics.stale += 1
-        self._log_event("outcome discarded because the lease was lost", {"id": id.hex(), "fence": fence})
+        self._log_event("outcome discarded because the lease was lost", {"id": item.id.hex(), "fence": item.fence})
