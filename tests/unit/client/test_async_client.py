@@ -80,7 +80,7 @@ def test_both_clients_have_the_same_methods_and_arguments(blocking: type, awaite
 @pytest.mark.parametrize("client", [Client, AsyncClient])
 def test_methods_expose_signatures_and_docstrings(client: Any) -> None:
     assert str(inspect.signature(client.wait)).startswith(
-        "(self, id: 'TaskId', timeout: 'float | None' = None, *, min_index"
+        "(self, id: 'TaskId', timeout: 'Seconds | None' = None, *, min_index"
     )
     assert inspect.signature(client.wait).return_annotation == "TaskInfo"
     assert client.wait.__name__ == "wait"
