@@ -31,4 +31,4 @@ async def sell() -> None:
 allowed = app.promise("allowed", bool)
 allowed.complete("order-17", "yes")  # error: arg-type, reportArgumentType
 allowed.handle(key="order-17").complete("yes")  # error: arg-type, reportArgumentType
-app.promise("allowed", bool, expire_in=60)  # error: call-arg, reportCallIssue
+app.promise("allowed", bool, expire_in=60)  # error: call-overload, reportCallIssue
