@@ -147,8 +147,10 @@ def test_revoke_by_stamps(page: GuideApp) -> None:
 def test_warm_shutdown_finishes_running_task(page: GuideApp) -> None:
     worker = page.start_worker("-c", "1", "-Q", "warm")
     running_task = page.sleep.apply_async((2,), queue="warm")
-    page.wait_for_log(f"[{running_task.id}] received", worker)
-    page.app.control.broadcast("shutdown", destination=[f"w{len(page.workers) - 1}@{page.backend.name}"])
+    node = f"w{len(page.workers) - 1}@{page.backend.name}"
+    # A task that is received but not yet started would return to its queue.
+    eventually("the task has started", lambda: send_control(page, node, "active") or running_task.ready(), worker)
+    page.app.control.broadcast("shutdown", destination=[node])
     assert running_task.get(timeout=TIMEOUT_S) == "rested"
     if page.backend.is_tq:  # On Redis, the worker was still running after 30 seconds.
         assert worker.wait(TIMEOUT_S) == 0

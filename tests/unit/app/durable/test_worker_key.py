@@ -11,6 +11,7 @@ from tq.broker.authz import child_retries
 from tq.errors import Unsupported
 from tq.model.child_ids import derive_child_id
 from tq.model.enums import FOLLOW
+from tq.model.task_spec import ON_DONE, encode
 from tq.protocol import messages as m
 from tq.testing import memory_broker
 from tq.worker.session.queue_warnings import UNPUBLISHED_QUEUE_EVENT
@@ -176,7 +177,10 @@ class LeaseHolder:
         def make(rid):
             return m.RetryTasks(rid, uuid.uuid4().bytes, ids, **{"parent": self.origin, **fields})
 
-        return self.client._run(self.client._operations.request(make, m.RetryReply, None))
+        return self.request(make, m.RetryReply)
+
+    def request(self, make, reply):
+        return self.client._run(self.client._operations.request(make, reply, None))
 
 
 @pytest.fixture
@@ -232,3 +236,25 @@ def test_retry_does_not_cascade_to_other_work(holder, target):
     holder.client.cancel(holder.child)
     with pytest.raises(PermissionDenied):
         holder.retry([holder.child])
+
+
+def test_compensation_waits_for_a_later_child_but_not_for_a_hidden_task(holder):
+    admin, grant, undo_id = holder.broker.client, holder.grant, uuid.UUID(SHARED).bytes
+    hidden = admin.submit("job", queue="bank").raw_id
+    spec = admin.set_cron("template", "@yearly", "job", queue="shop").task
+    undo = spec._replace(id=undo_id, depends_on=tuple(sorted([(hidden, ON_DONE), (holder.child, ON_DONE)])))
+
+    def store(spec):
+        items = [[grant.raw_id, grant.fence, 0, b"row", encode(spec), True]]
+        holder.request(lambda rid: m.Remember(rid, uuid.UUID(holder.session.id).bytes, items), m.RememberReply)
+
+    with pytest.raises(PermissionDenied):
+        store(undo._replace(queue="bank"))
+    store(undo)
+    holder.client.submit("job", queue="shop", id=holder.child)
+    admin.cancel(grant.raw_id)
+    holder.session.close()
+    holder.broker.advance(120)
+    assert admin.states([undo_id]) == ["waiting"]
+    admin.cancel(holder.child)
+    assert admin.states([undo_id, hidden]) == ["pending", "pending"]
