@@ -124,8 +124,8 @@ def create(
             metavar="|".join(ROLES),
             help="The key's permissions: app (submit and read tasks), scheduler (app permissions, plus its own "
             "schedules), worker (run and submit tasks), viewer (read only), operator (app permissions, plus "
-            "operations such as pausing queues) or admin (everything). To combine roles, separate them with commas or "
-            "repeat the option. Defaults to app.",
+            "operations such as pausing queues) or admin (everything). To combine roles, separate them with commas. "
+            "Defaults to app.",
         ),
     ] = None,
     field_values: Any = None,
@@ -140,14 +140,16 @@ def create(
     Example: tq keys create --name ci --key-file ci.key --expires 90d
     """
     completion.check_name("--name", name)
-    names = [role.strip() for role in ",".join(roles or ["app"]).split(",")]
-    for role in names:
-        if role not in ROLES:
-            raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
+    *overridden, role = roles or ["app"]
+    for part in role.split(","):
+        if part.strip() not in ROLES:
+            raise typer.BadParameter(f"{part!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
+    if overridden:  # Combining them would widen the key of a script that overrides its default role.
+        print_message(f"only the last --role applies. To combine roles, use `--role {','.join([*overridden, role])}`")
     limits = parse_fields(KEY, field_values, {"rate": _parse_rate})
     with connect(context, common) as client:
         secret = None if key_file is None else _read_or_create_secret(key_file)
-        created = client.create_key(name, ",".join(names), key=secret, **limits)
+        created = client.create_key(name, role, key=secret, **limits)
     _print_new_key(created, key_file, common.output)
 
 

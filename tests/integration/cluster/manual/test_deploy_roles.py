@@ -77,10 +77,3 @@ def test_command_works_with_its_documented_role(deployment, page, text, command,
     assert output in run(sandbox, command, environ | {"TQ_API_KEY": key})
     if command.startswith("outbox"):
         assert len(admin.list(type="relayed").tasks) == 1
-
-
-@pytest.mark.parametrize("roles", ["--role worker,scheduler", "--role scheduler --role worker"])
-def test_roles_can_be_combined(deployment, roles):
-    sandbox, admin, environ = deployment
-    run(sandbox, f"keys create --name key-{len(sandbox.processes)} {roles}", environ)
-    assert set(admin.list_keys()[-1].permissions) == {"submit", "read", "work", "schedule"}

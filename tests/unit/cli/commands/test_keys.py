@@ -154,3 +154,10 @@ def test_user_chosen_secret_is_registered_unchanged(
     assert file.read_text() == "ana:correct horse\n"
     assert [key.name for key in client.list_keys()] == ["ana"]
     assert run(client, "keys", "create", "--name", "ben", "--key-file", str(file)).exit_code == 1
+
+
+def test_commas_combine_roles_but_a_repeated_option_overrides(client: Any) -> None:
+    result = run(client, "keys", "create", "--name", "ci", "--role", "admin", "--role", "worker,scheduler")
+    assert set(client.list_keys()[-1].permissions) == {"submit", "read", "work", "schedule"}
+    assert "--role" in result.stderr
+    assert run(client, "keys", "create", "--name", "other", "--role", "worker,fly").exit_code == 2
