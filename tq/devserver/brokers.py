@@ -257,13 +257,10 @@ def broker_environ(environ: Mapping[str, str], addresses: NodeAddresses, *, is_c
 
     The user's variables are inherited, and can override the minimum free disk space. The metrics and web UI addresses
     always come from ``addresses``. In a cluster, the user's node and cluster settings are dropped, because each node
-    gets those from its own configuration file.
+    gets those from its own configuration file. A single broker always creates its own cluster.
     """
-    inherited = {
-        name: value
-        for name, value in environ.items()
-        if not (is_cluster and name.startswith(("TQ_NODE__", "TQ_CLUSTER__")))
-    }
+    dropped = ("TQ_NODE__", "TQ_CLUSTER__") if is_cluster else ("TQ_CLUSTER__JOIN", "TQ_CLUSTER__BOOTSTRAP")
+    inherited = {name: value for name, value in environ.items() if not name.startswith(dropped)}
     return {
         DISK_FREE_MIN_VARIABLE: str(DISK_FREE_MIN_BYTES),
         **inherited,

@@ -88,6 +88,11 @@ def test_cluster_node_uses_a_config_file_and_ignores_node_variables() -> None:
     assert (environ[brokers.METRICS_VARIABLE], environ["TQ_LEASES__LEASE_MS"]) == (THREE[1].metrics, "9")
 
 
+def test_single_broker_does_not_wait_for_a_real_cluster() -> None:
+    deployment = {"TQ_CLUSTER__JOIN": "true", "TQ_CLUSTER__BOOTSTRAP": "false"}
+    assert brokers.broker_environ(deployment, PLACES) == brokers.broker_environ({}, PLACES)
+
+
 def test_worker_command() -> None:
     assert run.worker_command(DevOptions("mail.tasks:app", concurrency=8, queues="mail,default"), [PLACES]) == [
         "worker", "mail.tasks:app", "--brokers", "127.0.0.1:7379", "--concurrency", "8", "--drain", "5",
