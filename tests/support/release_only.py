@@ -20,6 +20,9 @@ PATHS = (
     "tests/system/deploy/test_kubernetes_restore.py",
     "tests/system/hosts/",
     "tests/system/deploy/test_prometheus.py::test_dashboard_query_returns_samples",
+    # Clients and workers in other languages, which need their own toolchains.
+    "tests/integration/cluster/web/test_example_workers.py",
+    "tests/integration/cluster/web/test_generated_client.py",
     # Tests of the checkers themselves, and fuzzing whose inputs change with tq's source.
     "tests/integration/cluster/web/test_http_schema.py",
     "tests/simulation/cluster/test_broker_random.py::test_mutation_is_detected",

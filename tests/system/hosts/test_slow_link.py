@@ -14,6 +14,7 @@ from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, eventually
 from tests.system.hosts.machines import Machines
 from tests.system.hosts.network import Network, skip_reason
 from tq import Client, TaskSpec, limits
+from tq.bench.processes import TQ_COMMAND
 from tq.errors import TqError
 from tq.observability.node_diagnostics import describe_copy_progress
 
@@ -30,7 +31,6 @@ cp -r cluster/broker1/. /etc/tq
 systemctl restart tq-broker
 scp -r cluster/broker2 broker2:/etc/tq
 ssh broker2 'systemctl enable --now tq-broker'
-tq cluster add broker2
 """
 
 
@@ -65,7 +65,7 @@ def test_snapshot_transfer_survives_log_growth_and_partition(tmp_path: Path) -> 
         def state(id: str = "broker2") -> dict[str, Any]:
             """Return a node's status as the first node reports it."""
             with machines.client("broker1") as client:
-                return next(node for node in client.cluster_status()["nodes"] if node["id"] == id)
+                return next((node for node in client.cluster_status()["nodes"] if node["id"] == id), {})
 
         def bytes_received() -> int:
             node = client_host.call(state)
@@ -82,6 +82,10 @@ def test_snapshot_transfer_survives_log_growth_and_partition(tmp_path: Path) -> 
         first.call(fill)
         for line in FROM_ONE_TO_TWO.strip().splitlines():
             machines.type(line)
+        command = [*TQ_COMMAND, "cluster", "add", "broker2", "--yes", "--brokers", "broker1:7379"]
+        add = client_host.process("add", command, machines.access)
+        add.start()
+        eventually("the node is a member", lambda: bool(client_host.call(state)), add)
         loading = threading.Thread(target=client_host.call, args=(load,))
         loading.start()
         try:
@@ -100,8 +104,10 @@ def test_snapshot_transfer_survives_log_growth_and_partition(tmp_path: Path) -> 
                 first.processes[0],
             )
             index = client_host.call(state, "n1")["applied"]
+            assert add.alive, "the command ended before the node had the data"
             network.heal(second)
             eventually("the node has caught up", is_caught_up, first.processes[0], 120)
+            assert add.wait(60) == 0, add.tail()
         finally:
             stop.set()
             loading.join()

@@ -18,8 +18,6 @@ from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually
 from tests.support.programs import program
 
-pytestmark = pytest.mark.release
-
 EXAMPLES = ROOT / "docs" / "examples"
 JS_HANDLER = "async function countWords({text}, signal) {\n"
 GO_HANDLER = "func handle(ctx context.Context, task *task) (string, error) {\n"

@@ -7,13 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.integration.cluster.http import API, start_web_server
 from tests.integration.cluster.processes import Broker, Sandbox
 from tests.support.programs import program
-
-pytestmark = pytest.mark.release
 
 TOOLS = Path(sys.prefix, "typescript")
 """Where ``make test-release`` installs the generator and the compiler."""
