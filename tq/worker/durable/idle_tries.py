@@ -25,11 +25,11 @@ class IdleTries:
         self._task_id: bytes | None = None
         self._reserved_until_ms = 0
 
-    def allow(self, task_id: bytes, since_ms: int, now_ms: int) -> bool:
-        """Return whether a try that has been idle since ``since_ms`` may keep waiting. Call this repeatedly."""
+    def allow(self, task_id: bytes, idle_ms: int, now_ms: int) -> bool:
+        """Return whether a try may idle for ``idle_ms`` in total. Call this again as that time grows."""
         with self._lock:
             if self._task_id not in (None, task_id) and now_ms < self._reserved_until_ms:
                 return False
             self._task_id = task_id
-            self._reserved_until_ms = now_ms + RESERVATION_MS + REST_FACTOR * (now_ms - since_ms)
+            self._reserved_until_ms = now_ms + RESERVATION_MS + REST_FACTOR * idle_ms
             return True

@@ -64,6 +64,9 @@ LIMIT_DETAIL: Final = 14
 DRAIN: Final = 15
 TASK_WAITS: Final = 16
 
+MUST_NOT_IDLE: Final = "must not idle"
+"""Follows the fields of a paused task's step history if its try may not idle. Older children ignore it."""
+
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")
 

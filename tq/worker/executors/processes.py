@@ -46,6 +46,7 @@ from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
 from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.connection_overrides import NO_OVERRIDES, ConnectionOverrides
+from tq.worker.durable.step_log import StepLog
 from tq.worker.executors import pipe_protocol, pipe_requests, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
 from tq.worker.executors.pipe_protocol import ChildCondition
@@ -679,11 +680,19 @@ def _pack_run_frame(attempt: RunningAttempt, kind: int = pipe_protocol.RUN) -> b
         [
             kind, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
             context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
-            None if context.step_log is None else context.step_log.grant_fields, None if context.charges is None else context.charges.grant_field,
+            None if context.step_log is None else _pack_history(context.step_log), None if context.charges is None else context.charges.grant_field,
             context.channel is None or context.channel.supports_steps,
             context.channel is None or context.channel.supports_values,
         ]
     )  # fmt: skip
+
+
+def _pack_history(log: StepLog) -> list[Any] | None:
+    """Return a child's step history. All children share one allowance for idle tries, so it is reserved in advance."""
+    fields, channel = log.grant_fields, log.context.channel
+    if fields and log.was_paused and channel and not channel.allow_idle_try(log.context, 2 * log.stall_timeout_ms):
+        return [*fields, pipe_protocol.MUST_NOT_IDLE]
+    return fields
 
 
 def _describe_exit(code: int) -> str:

@@ -23,7 +23,10 @@ class Backlogged(Deployment):
         super().__init__(runtime)
         self.tries = 4
         self.idle_tries = IdleTries()
-        self.idle_tries.allow(b"other", self.now - 1_000_000, self.now)
+        self.idle_tries.allow(b"other", 1_000_000, self.now)
+
+    def allow_idle_try(self, context: Any, idle_ms: int) -> bool:
+        return self.idle_tries.allow(context.id_bytes, idle_ms, self.now_ms())
 
     def has_backlog(self) -> bool:
         return True

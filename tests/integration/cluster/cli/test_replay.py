@@ -1,0 +1,53 @@
+"""``tq replay`` against a real broker."""
+
+from __future__ import annotations
+
+import json
+
+from tests.integration.cluster.processes import Sandbox, eventually, tq
+from tq import Client, Retry
+
+SOURCE = """
+import os
+from tq import App, sleep, step
+
+app = App()
+
+@app.task(name=os.environ.get("UNDO_NAME", "delete"))
+def delete(password: str) -> None: ...
+
+@step(undo=delete)
+def create(password: str) -> None: ...
+
+@app.durable_task(name="provision")
+def provision(fails: bool) -> None:
+    create("secret")
+    assert not fails
+    sleep(3600)
+"""
+
+
+def test_renamed_compensation_is_reported_for_waiting_and_dead_tasks(sandbox: Sandbox) -> None:
+    folder, broker = sandbox.folder, sandbox.broker()
+    (folder / "hosting.py").write_text(SOURCE)
+    broker.start_ready()
+    worker = sandbox.worker(broker, "hosting", path=[folder])
+    worker.start()
+    with Client(broker.address) as client:
+        payloads = (b'{"fails": false}', b'{"fails": true}')
+        ids = [
+            client.submit("provision", payload, content_type="application/json", retry=Retry(max_attempts=1)).id
+            for payload in payloads
+        ]
+        eventually("both tasks have run", lambda: [client.get(id).state for id in ids] == ["waiting", "dead"], worker)
+
+    unchanged = tq("replay", "hosting", "--export", "saved", brokers=broker.address, cwd=folder)
+    assert unchanged.returncode == 0, unchanged
+    saved = json.loads((folder / "saved" / f"{ids[0]}.json").read_text())
+    assert [(type_, payload) for type_, *_, payload in saved["undos"]] == [("delete", None)]
+
+    renamed = tq("replay", "hosting", "--output", "json", brokers=broker.address, cwd=folder, UNDO_NAME="remove")
+    assert renamed.returncode == 1, renamed
+    assert [(task["id"], task["status"]) for task in json.loads(renamed.stdout)["tasks"]] == [
+        (id, "fails") for id in ids
+    ]
