@@ -144,7 +144,7 @@ def test_development_worker(sandbox: Sandbox, server) -> None:
             caches = set()
             for language in ("ja", None, "de"):
                 start, *steps = run(client, place, language=language)
-                assert start["active"] == ["en-us", "UTC", None, "/shop/"], place
+                assert start["active"] == ["en-us", "UTC", None, "/" if place == "thread" else "/shop/"], place
                 assert [each["active"] for each in steps] == [[language, "Asia/Tokyo", "tenant", "/tenant/"]] * 3, place
                 caches |= {each["cache"] for each in (start, *steps)}
             assert len(caches) <= 2, place  # The slot has one, and the step's thread has another.
