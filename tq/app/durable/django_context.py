@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from tq.app.django_caches import borrow_caches
@@ -24,11 +25,12 @@ def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a function for another thread, so that it has this thread's language, time zone and URL settings."""
     if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
         return function
-    values = [
-        (module, getter, setter, getattr(module, getter)())
-        for name, getter, setter in _ACTIVE_VALUES
-        if hasattr(module := sys.modules.get(name), getter) and hasattr(module, setter)
-    ]
+    values = []
+    for name, getter, setter in _ACTIVE_VALUES:
+        if hasattr(module := sys.modules.get(name), getter) and hasattr(module, setter):
+            # Django has no current time zone if `TIME_ZONE` is None, or if the system has no time zone database.
+            with suppress(TypeError, ValueError, LookupError):
+                values.append((module, getter, setter, getattr(module, getter)()))
 
     def call() -> Any:
         for module, getter, setter, value in values:

@@ -86,15 +86,15 @@ class DjangoDatabase(Database):
     def _connect(self) -> None:
         """Open this thread's connection in autocommit mode, with a connection timeout on PostgreSQL.
 
-        It bypasses Django's pool. If a server forked after the pool was opened, its workers would share sessions.
+        It avoids Django's pool. If a server forked after the pool was opened, its workers would share sessions.
         """
         wrapper = self._wrapper
         shared = wrapper.settings_dict  # All threads use this dictionary, so it must not be modified.
-        if self.is_postgresql and shared["OPTIONS"].get("pool"):
+        if self.is_postgresql and _can_bypass(shared["OPTIONS"].get("pool")):
             self._pooled_settings[wrapper] = shared  # Django also reads the option when it closes the connection.
             shared = shared | {"OPTIONS": shared["OPTIONS"] | {"pool": False}}
         options = shared["OPTIONS"]
-        if self.is_postgresql:
+        if self.is_postgresql and not options.get("pool"):  # A pool is shared, too, and has its own timeout.
             options = options | build_timeout_parameter(options)
         wrapper.settings_dict = shared | {"OPTIONS": options, "AUTOCOMMIT": True}
         try:
@@ -144,6 +144,11 @@ class DjangoDatabase(Database):
         except Error as error:  # Django has discarded the connection nevertheless.
             log.debug("cannot close the outbox database connection: %s", self.redact(str(error)))
         self._wrapper.settings_dict = self._pooled_settings.pop(self._wrapper, self._wrapper.settings_dict)
+
+
+def _can_bypass(pool: Any) -> bool:
+    """Return whether the ``pool`` option enables a pool that has no address or credentials of its own."""
+    return pool is True or (bool(pool) and pool.keys().isdisjoint({"conninfo", "connection_class"}))
 
 
 @contextmanager
