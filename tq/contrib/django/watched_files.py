@@ -33,8 +33,9 @@ def _list_files(directory: Path, suffix: str) -> Iterator[str]:
 
 
 def _walk(top: str) -> Iterator[str]:
+    media_root = settings.MEDIA_ROOT and os.path.abspath(settings.MEDIA_ROOT)  # Tasks write files there.
     for directory, subdirectories, names in os.walk(top):
-        if is_installed(os.path.join(directory, "")):
+        if directory == media_root or is_installed(os.path.join(directory, "")):
             subdirectories.clear()
         else:
             subdirectories[:] = filter(_is_source, subdirectories)

@@ -77,7 +77,8 @@ def test_warning_is_logged_if_warnings_are_errors(django_test, caplog):
 
 def test_templates_and_translations_are_watched_but_data_is_not(tmp_path, monkeypatch):
     watched = {"base.html", "shared/a/b.txt", "letters/templates/c.txt", "letters/locale/de/d.mo", "texts/de/e.mo"}
-    for name in watched | {"db.sqlite3", "shared/.b.txt.swp", "shared/b.txt~", "texts/de/e.po", "node_modules/f.html"}:
+    data = {"db.sqlite3", "media/reports/g.html"}
+    for name in watched | data | {"shared/.b.txt.swp", "shared/b.txt~", "texts/de/e.po", "node_modules/f.html"}:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     monkeypatch.syspath_prepend(tmp_path)
@@ -85,5 +86,6 @@ def test_templates_and_translations_are_watched_but_data_is_not(tmp_path, monkey
         INSTALLED_APPS=["letters", "django.contrib.humanize"],
         TEMPLATES=[{"DIRS": [tmp_path, str(tmp_path / "shared"), tmp_path / "missing"]}],
         LOCALE_PATHS=[tmp_path / "texts"],
+        MEDIA_ROOT=tmp_path / "media",
     ):
         assert set(list_cached_files()) == {str(tmp_path / name) for name in watched}
