@@ -8,10 +8,9 @@ from typing import Final
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
 from tq.system import Clock
-from tq.util.submission_log import get_submission_logger
+from tq.util.warn_once import OnceLogger
 
 LOGGER: Final = "tq.client.options"
-REPORTED_TYPES_MAX: Final = 1_000
 NEVER_DUE_MESSAGE: Final = "tq: task %s: `%s` %s. This limit includes the time until the task is due."
 
 
@@ -23,15 +22,12 @@ class StartCheck:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._reported: set[str] = set()
+        self._log = OnceLogger(LOGGER)
 
     def check(self, spec: TaskSpec) -> None:
         """Check a task whose options are valid."""
-        if spec.promise or spec.type in self._reported or len(self._reported) >= REPORTED_TYPES_MAX:
-            return
-        if (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
-            self._reported.add(spec.type)  # This comes first, because a log handler may submit a task.
-            get_submission_logger(LOGGER).warning(NEVER_DUE_MESSAGE, spec.type, *conflict)
+        if not spec.promise and (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
+            self._log.warn(spec.type, NEVER_DUE_MESSAGE, spec.type, *conflict)
 
 
 def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:

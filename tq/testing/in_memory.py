@@ -23,6 +23,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
 from tq.util.seconds import Seconds
+from tq.util.warn_once import OnceLogger
 
 INLINE_TIMEOUT_S: Final = 30 * 86_400.0
 RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # For the retries of tasks that handlers submitted.
@@ -59,7 +60,7 @@ class Inline(Simulation):
 
     def begin(self, app: Any) -> None:
         """Start a worker for the app, and make each of the test's submissions run its tasks before it returns."""
-        self._reported_types: set[str] = set()
+        self._out_of_reach = OnceLogger("tq.testing")
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
         # The virtual clock jumps ahead to run a delayed task. Keep results long enough to survive that jump.
         with use_outbox(None):  # This write is not the test's own, so it must not cause a warning.
@@ -127,12 +128,10 @@ class Inline(Simulation):
         broker = self._runtime.broker(leader)
         for id, raw in broker.txn.get_many(Table.TASKS, ids).items():
             task = unpack(id, raw)
-            type_ = broker.replica.machine.type_name(task.type)
-            is_too_late = task.state is State.SCHEDULED and task.due_ms > now_ms + INLINE_TIMEOUT_S * 1000
-            if is_too_late and type_ not in self._reported_types:
-                self._reported_types.add(type_)  # This comes first, because a log handler may submit a task.
+            if task.state is State.SCHEDULED and task.due_ms > now_ms + INLINE_TIMEOUT_S * 1000:
+                type_ = broker.replica.machine.type_name(task.type)
                 days, today = (task.due_ms - now_ms) / DAY_MS, datetime.fromtimestamp(now_ms / 1000, UTC).date()
-                logging.getLogger("tq.testing").warning(OUT_OF_REACH_MESSAGE, type_, days, today)
+                self._out_of_reach.warn(type_, OUT_OF_REACH_MESSAGE, type_, days, today)
 
     def _receivers(self, message: m.Signal) -> list[bytes]:
         """Return a list with the ID of the task that receives this signal, or an empty list if no task receives it."""
