@@ -12,18 +12,16 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
-from tq.util.interrupt_safe import Event
-from tq.util.seconds import Seconds, as_seconds
 from tq.worker import durable
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
-from tq.worker.attempts.old_names import Channel, Teller
+from tq.worker.attempts.old_names import Channel, OldContextNames
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
 from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
@@ -41,7 +39,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class Context(AttemptState):
+class Context(AttemptState, OldContextNames):
     """Information about the running task and its current attempt, with methods for progress and checkpoints.
 
     Get it with ``current()``. Middleware and low-level handlers receive it as an argument. The worker sets
@@ -69,10 +67,7 @@ class Context(AttemptState):
         checkpoint_data: The data that this or an earlier attempt last saved with ``checkpoint``, or None.
     """
 
-    __slots__ = (
-        "attempt", "checkpoint_data", "content_type", "crashes", "deadline", "fence", "headers", "id_bytes",
-        "max_attempts", "order_key", "queue", "type",
-    )  # fmt: skip
+    __slots__ = ("content_type", "deadline", "headers", "max_attempts", "queue", "step_log", "stream_publisher")
 
     def __init__(
         self,
@@ -98,19 +93,17 @@ class Context(AttemptState):
         ``gives_up`` is the handler's predicate for permanent errors, and ``remembered`` is the step history of earlier
         attempts. Without a ``channel``, as in a unit test, progress is discarded and checkpoints stay in memory.
         """
-        AttemptState.__init__(self, channel, inputs, gives_up)
-        self.id_bytes = id_bytes
-        self.type = type
+        AttemptState.__init__(
+            self, id_bytes, type, attempt, crashes, fence, order_key, checkpoint_data, channel, inputs, gives_up
+        )
         self.queue = queue
-        self.attempt = attempt
-        self.crashes = crashes
-        self.fence = fence
         self.deadline = deadline
         self.headers = headers
         self.content_type = content_type
-        self.checkpoint_data = checkpoint_data
-        self.order_key = order_key
         self.max_attempts = max_attempts
+        # The app's publisher of partial results. Without one, they are discarded.
+        self.stream_publisher: StreamPublisher | None = None
+        self.step_log: durable.step_log.StepLog | None = None  # The step history, or None while the task has none.
         if remembered is not None:
             self.step_log = durable.step_log.StepLog(self, remembered)
 
@@ -125,11 +118,6 @@ class Context(AttemptState):
         """
         at_ms = self.headers.get(CRON_TIME_HEADER, "")
         return int(at_ms) / 1000 if at_ms.isascii() and at_ms.isdigit() else None
-
-    @property
-    def id(self) -> str:
-        """The task's ID, as a UUID string. It is the same in every attempt."""
-        return str(uuid.UUID(bytes=self.id_bytes))
 
     @property
     def item_ids(self) -> list[str]:
@@ -163,29 +151,6 @@ class Context(AttemptState):
         Check it to avoid writing the same log lines again on every replay.
         """
         return self.step_log is not None and self.step_log.is_rerun
-
-    def wait_cancelled(self, timeout: Seconds) -> bool:
-        """Block the calling thread until ``cancelled`` is set or the timeout elapses.
-
-        Use it in place of ``time.sleep``, which a cancellation cannot interrupt. Do not call it in an ``async def``
-        task: those are cancelled at their ``await`` expressions.
-
-        Args:
-            timeout: The maximum time to wait, in seconds.
-
-        Returns:
-            True if the function should stop, or False if the timeout elapsed first.
-        """
-        timeout = as_seconds(timeout)
-        event = self._cancel_event
-        if event is None:
-            event = self._cancel_event = Event()
-        # Check the flag after publishing the event. A concurrent ``cancel`` then either sees the event or has already
-        # set the flag.
-        if self.cancelled:
-            return True
-        event.wait(timeout)
-        return self.cancelled
 
     def will_retry(self, error: BaseException) -> bool:
         """Return whether the task will run again if this attempt ends with the given exception.
@@ -318,6 +283,12 @@ class Context(AttemptState):
             return self.step_log
 
 
+class StreamPublisher(Protocol):
+    """Publishes the partial results of ``Context.stream``."""
+
+    def publish(self, context: Context, part: Any) -> None: ...
+
+
 def is_last_attempt(context: Context) -> bool:
     """Return whether a failure of this attempt would use up the task's ``max_attempts``.
 
@@ -421,6 +392,14 @@ def current() -> Context:
 # The names below were exposed by releases up to 0.3.0. See also ``tq.worker.attempts.old_names``.
 Aside = state.SideState
 is_last = is_last_attempt
+
+
+class Teller(Protocol):
+    """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
+
+    def tell(self, context: Context, part: Any) -> None:
+        """Stream a partial result of the running task. This is the old name of ``publish``."""
+        cast("StreamPublisher", self).publish(context, part)
 
 
 def waiting(endless_for: bytes | None = None) -> AbstractContextManager[None]:

@@ -37,7 +37,8 @@ from tq.worker.context import CURRENT, Context, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
 from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
-from tq.worker.durable.mistakes import check_awaited, check_not_dropped
+from tq.worker.durable.late_calls import check_not_dropped
+from tq.worker.durable.mistakes import check_awaited
 from tq.worker.handlers import is_async_callable
 from tq.worker.outer_decorators import note_declaration
 

@@ -31,9 +31,9 @@ from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import Acquired, LimitResponse, Settled
 from tq.worker.context import Context
 from tq.worker.durable.continuation import check_wait
+from tq.worker.durable.late_calls import check_not_dropped
 from tq.worker.durable.limit_lines import Place
 from tq.worker.durable.loop_timers import has_scope_deadline
-from tq.worker.durable.mistakes import check_not_dropped
 from tq.worker.durable.suspension import ActiveWait
 from tq.worker.durable.writer import limits_need_upgrade
 

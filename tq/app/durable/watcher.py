@@ -35,8 +35,8 @@ from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import waiting_for_tasks
 from tq.worker.durable.continuation import check_wait
+from tq.worker.durable.late_calls import check_not_dropped
 from tq.worker.durable.loop_timers import has_scope_deadline
-from tq.worker.durable.mistakes import check_not_dropped
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.suspension import ActiveWait
 
@@ -193,7 +193,7 @@ class _Watcher:
         while True:
             check_wait(self._step_log.context, awaits_signal=bool(wait.active.signals))
             # If the task function has already returned without awaiting this wait, log a warning and stop the caller.
-            check_not_dropped(self._step_log.context, wait.operation.name)
+            check_not_dropped(wait.operation.context, wait.operation.name)
             self._step_log.check_open()
             if self._ending_wait is wait:
                 return

@@ -1,9 +1,6 @@
 """Lets a handler wait for the broker to store a checkpoint, or to send more dependency results or step history.
 
-The context's channel sends the request and later calls back with the result. A thread that is blocked in a C call does
-not receive ``Stopped`` until that call returns (see ``interrupt.py``). Cancelling a context therefore wakes its waiting
-threads. They then poll for a while, and the exception is delivered between two polls. A handler that was cancelled
-earlier, and saves a last checkpoint while unwinding, waits normally.
+The context's channel sends the request and later calls back with the result.
 """
 
 from __future__ import annotations
@@ -11,69 +8,21 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.protocol.outcomes import check_checkpoint
 from tq.util.event_loop import current_loop_library
-from tq.util.interrupt_safe import Event
-from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Page
+from tq.worker.attempts.interruptible_wait import InterruptibleWait
+from tq.worker.attempts.state import AttemptState
 from tq.worker.process_state import forks
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
-
-POLL_S: Final = 0.01
-POLLS_MAX: Final = 200
 
 _request_numbers: Final = itertools.count(1)
 """Request numbers. They increase over the life of the process, and therefore within each attempt."""
 
 
-class InterruptibleWait:
-    """A handler thread's blocking wait for the broker's response, which the worker can still interrupt."""
-
-    def __init__(self) -> None:
-        self._event = Event()  # Set by a result, or by the attempt's cancellation.
-        self.is_resolved = False
-        self._error: TqError | None = None
-
-    def resolve(self, error: TqError | None) -> None:
-        """End the wait, because the broker has responded. If ``error`` is not None, the waiting thread raises it."""
-        self._error = error
-        self.is_resolved = True
-        self._event.set()
-
-    def wake(self) -> None:
-        """Make the waiting thread poll, so that it can be interrupted. Called when its context is cancelled."""
-        self._event.set()
-
-    def wait(self, is_abandoned: Callable[[], bool] = lambda: False) -> None:
-        """Block until ``resolve`` is called, and raise the error that it was given, if any.
-
-        To stop a cancelled handler, the worker raises the exception ``Stopped`` in the handler's thread. Python cannot
-        deliver that exception while the thread is blocked, so the worker also wakes this wait without a result. The
-        thread then polls for a while, which gives the exception a chance to arrive. If none arrives, the thread blocks
-        again. Once ``is_abandoned`` returns True, this method raises ``Stopped`` itself.
-        """
-        if not is_abandoned():
-            self._event.wait()
-        if not self.is_resolved:
-            self._event.clear()
-            for _ in range(POLLS_MAX):
-                if self.is_resolved or is_abandoned() or self._event.wait(POLL_S):
-                    break
-            while not self.is_resolved:
-                if is_abandoned():
-                    raise Stopped
-                self._event.wait()
-                self._event.clear()
-        if self._error is not None:
-            raise self._error
-
-
-def save_checkpoint(context: Context, data: bytes | None) -> None:
+def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
     """Validate a checkpoint, send it to the broker, and block until it is stored.
 
     The wait is registered with the attempt, so that a cancellation can interrupt it. Outside a worker there is no
@@ -99,7 +48,7 @@ def save_checkpoint(context: Context, data: bytes | None) -> None:
     context.checkpoint_data = raw
 
 
-def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
+def fetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
     """Fetch the page at ``cursor`` of the results of the task's dependencies, and block until it arrives.
 
     With ``is_step_log``, the page comes from the task's step history instead.
@@ -129,7 +78,7 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
     return results[0]
 
 
-async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
+async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
     """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     # The response can arrive on another thread. `post` runs a function on this event loop from there.
@@ -152,7 +101,7 @@ async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = Fa
     return page
 
 
-async def asave_checkpoint(context: Context, data: bytes | None) -> None:
+async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
     """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored.
 
     Outside a worker there is no channel to a broker, and the checkpoint is only kept in memory.

@@ -8,7 +8,7 @@ from typing import Any, Final
 from tq.model import cleanup_rows
 from tq.model.task_spec import Spec
 from tq.protocol.grants import GrantRow, StepLogPage
-from tq.worker.context import Context
+from tq.worker.attempts.state import AttemptState
 from tq.worker.durable.writer import Row
 from tq.worker.handlers import Handlers
 
@@ -50,7 +50,7 @@ class CleanupWarnings:
         elif spec.undo_after_ms:
             self._warn(UNDO_AFTER_EVENT, spec.type, spec.id)
 
-    def check_steps(self, context: Context, rows: list[Row]) -> None:
+    def check_steps(self, context: AttemptState, rows: list[Row]) -> None:
         """Check the new step records of a task that has an order key."""
         handler = self._handlers.get(context.type)
         if handler is not None and handler.wait_for_cleanup is None and any(undo for _row, undo, _progress in rows):

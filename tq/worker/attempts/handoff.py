@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
-from tq.worker.attempts.checkpoints import InterruptibleWait, create_loop_event
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
+from tq.worker.attempts.checkpoints import create_loop_event
+from tq.worker.attempts.interruptible_wait import InterruptibleWait
+from tq.worker.attempts.state import AttemptState
 
 T = TypeVar("T")
 
@@ -45,7 +44,7 @@ class Handoff(Generic[T]):
                 return
             callback(self._values[0])
 
-    def wait(self, context: Context) -> T:
+    def wait(self, context: AttemptState) -> T:
         """Block until the value arrives, while still letting the worker stop the attempt ``context``."""
         if not self._values:
             side_state, wait = context.side_state, InterruptibleWait()

@@ -17,7 +17,7 @@ from tq.model.manifest import LimitDeclaration
 from tq.model.named_limits import AcquireOutcome, Settlement, uses_to_wire
 from tq.protocol import messages as m
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settle, Settled
-from tq.worker.context import Context
+from tq.worker.attempts.state import AttemptState
 from tq.worker.session.retransmit import RetransmitQueue
 
 R = TypeVar("R", Acquire, Settle)
@@ -31,7 +31,7 @@ ACQUISITIONS_MAX: Final = 256
 class PendingRequest(Generic[R]):
     """A request that the broker has not responded to. ``done`` is called exactly once."""
 
-    context: Context
+    context: AttemptState
     request: R
     done: LimitCallback
 
@@ -52,9 +52,9 @@ class LimitChannel:
             lambda _item: ITEM_BYTES, SETTLEMENTS_MAX
         )
         self.declare: Callable[[tuple[LimitDeclaration, ...]], None] = lambda _declared: None
-        self._new: deque[tuple[Context, LimitRequest, LimitCallback]] = deque()
+        self._new: deque[tuple[AttemptState, LimitRequest, LimitCallback]] = deque()
 
-    def add(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+    def add(self, context: AttemptState, request: LimitRequest, done: LimitCallback) -> None:
         self._new.append((context, request, done))
         self.is_in_use = True
 

@@ -5,25 +5,17 @@ They were never documented, and tq no longer uses them. Each one forwards to its
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from tq._compat import renamed_attribute
-
-if TYPE_CHECKING:
-    from tq.worker.attempts.state import Channel as CurrentChannel
-    from tq.worker.attempts.state import StreamPublisher
-    from tq.worker.context import Context
+from tq.worker.attempts.state import AttemptState
+from tq.worker.attempts.state import Channel as CurrentChannel
 
 
-class OldSideStateNames:
-    """A mixin that keeps the attribute names of release 0.3.0 working on ``SideState``."""
-
-    __slots__ = ()
-
-    is_told = renamed_attribute("is_told", "is_progress_queued")
-    logged = renamed_attribute("logged", "log_capture")
-    waits = renamed_attribute("waits", "blocked_waits")
-    word = renamed_attribute("word", "progress")
+class _CurrentNames(Protocol):
+    def ensure_step_log(self) -> object: ...
+    def take_early_submissions(self) -> object: ...
+    def use_cancel_event(self, event: object) -> None: ...
 
 
 class OldContextNames:
@@ -41,20 +33,20 @@ class OldContextNames:
     waits = renamed_attribute("waits", "task_waits")
     word = renamed_attribute("word", "latest_progress")
 
-    def remembering(self) -> Any:
+    def remembering(self: _CurrentNames) -> Any:
         """Return the task's step history, creating it if necessary. This is the old name of ``ensure_step_log``."""
-        return cast("Context", self).ensure_step_log()
+        return self.ensure_step_log()
 
-    def take_submitted(self) -> Any:
+    def take_submitted(self: _CurrentNames) -> Any:
         """Return and forget the submissions that the task made before its first step.
 
         This is the old name of ``take_early_submissions``.
         """
-        return cast("Context", self).take_early_submissions()
+        return self.take_early_submissions()
 
-    def wait_by(self, event: Any) -> None:
+    def wait_by(self: _CurrentNames, event: Any) -> None:
         """Make ``wait_cancelled`` wait on ``event``. This is the old name of ``use_cancel_event``."""
-        cast("Context", self).use_cancel_event(event)
+        self.use_cancel_event(event)
 
 
 class Channel(Protocol):
@@ -65,35 +57,27 @@ class Channel(Protocol):
 
     def now_ms(self) -> int: ...
 
-    def tell(self, context: Context) -> None:
+    def tell(self, context: AttemptState) -> None:
         """Send the task's latest progress report soon. This is the old name of ``report_progress``."""
         cast("CurrentChannel", self).report_progress(context)
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Any) -> None:
+    def save(self, context: AttemptState, number: int, data: bytes | None, done: Any) -> None:
         """Send a checkpoint to the broker, and then call ``done``. This is the old name of ``save_checkpoint``."""
         cast("CurrentChannel", self).save_checkpoint(context, number, data, done)
 
-    def more(self, context: Context, number: int, cursor: bytes, got: Any, is_memory: bool = False) -> None:
+    def more(self, context: AttemptState, number: int, cursor: bytes, got: Any, is_memory: bool = False) -> None:
         """Request the next page of dependency results, or of the step history if ``is_memory`` is true.
 
         This is the old name of ``fetch_page``. The callback ``got`` receives the page.
         """
         cast("CurrentChannel", self).fetch_page(context, number, cursor, got, is_memory)
 
-    def remember(self, context: Context, number: int, rows: list[Any], done: Any) -> None:
+    def remember(self, context: AttemptState, number: int, rows: list[Any], done: Any) -> None:
         """Send step records to the broker, and call ``done`` with its response. This is the old name of
         ``append_steps``.
         """
         cast("CurrentChannel", self).append_steps(context, number, rows, done)
 
-    def put_aside(self, context: Context) -> None:
+    def put_aside(self, context: AttemptState) -> None:
         """Suspend the running task. This is the old name of ``suspend``."""
         cast("CurrentChannel", self).suspend(context)
-
-
-class Teller(Protocol):
-    """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
-
-    def tell(self, context: Context, part: Any) -> None:
-        """Stream a partial result of the running task. This is the old name of ``publish``."""
-        cast("StreamPublisher", self).publish(context, part)

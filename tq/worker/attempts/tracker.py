@@ -62,7 +62,7 @@ from tq.worker.attempts.missing_options import MissingOptions
 from tq.worker.attempts.open_steps import find_open_steps
 from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, STOPPED_OUTCOME, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
-from tq.worker.attempts.state import Channel
+from tq.worker.attempts.state import AttemptState, Channel
 from tq.worker.attempts.value_channel import ValueChannel
 from tq.worker.context import Context, is_last_attempt
 from tq.worker.durable.flush import stopping_outcome
@@ -217,7 +217,7 @@ class AttemptTracker:
                     attempt, StopReason.DEADLINE if kind == DEADLINE_TIMER else StopReason.TIMEOUT, STOP_GRACE_MS
                 )
 
-    def on_suspended(self, context: Context) -> None:
+    def on_suspended(self, context: AttemptState) -> None:
         """Start the grace period of a suspended task, after which its function is stopped if it is still running."""
         heapq.heappush(self._timers, (self._clock.monotonic_ms() + SUSPEND_GRACE_MS, context.fence, SUSPEND_TIMER))
 

@@ -21,9 +21,8 @@ from tq.model.enums import ReportOutcome
 from tq.model.reports import Rejection, ReportStatus
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
-from tq.worker.attempts.state import LAZY_INIT_LOCK
+from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
 from tq.worker.attempts.value_outbox import ValueOutbox, too_many_values
-from tq.worker.context import Context
 from tq.worker.session.retransmit import RetransmitQueue
 
 VALUES_MS: Final = 250
@@ -34,7 +33,7 @@ BATCH_WRITES: Final = 100  # Per message.
 class PendingWrite:
     """A write that the broker has not acknowledged. ``done`` is called exactly once."""
 
-    context: Context
+    context: AttemptState
     outbox: ValueOutbox
     write: ValueWrite
 
@@ -51,10 +50,10 @@ class ValueChannel:
         self.writes: RetransmitQueue[PendingWrite] = RetransmitQueue(
             lambda pending: len(pending.write.data) + limits.KIB, BATCH_WRITES
         )
-        self._new: deque[tuple[Context, ValueOutbox]] = deque()
-        self._active: dict[Context, ValueOutbox] = {}
+        self._new: deque[tuple[AttemptState, ValueOutbox]] = deque()
+        self._active: dict[AttemptState, ValueOutbox] = {}
 
-    def add(self, context: Context, write: ValueWrite) -> bool:
+    def add(self, context: AttemptState, write: ValueWrite) -> bool:
         """Replace the attempt's unsent write of this name. Return whether the event loop must be woken."""
         if context.value_outbox is None:
             with LAZY_INIT_LOCK:
@@ -67,7 +66,7 @@ class ValueChannel:
         self.is_in_use = True
         return True
 
-    def when_stored(self, context: Context, callback: Callable[[TqError | None], None]) -> None:
+    def when_stored(self, context: AttemptState, callback: Callable[[TqError | None], None]) -> None:
         """Send the attempt's values now, and then call ``callback`` with the error of any write that was rejected."""
         outbox = context.value_outbox
         assert outbox is not None

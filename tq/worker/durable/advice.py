@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tq.worker.context import Context
+from tq.worker.attempts.state import AttemptState
 
 _advised_types: Final[set[str]] = set()
 
 
-def recommend_durable_task(context: Context) -> None:
+def recommend_durable_task(context: AttemptState) -> None:
     """Log a recommendation to use ``@app.durable_task`` for an ordinary ``@app.task`` that runs steps.
 
     If a deploy changes the code, an ordinary task may repeat a step, whereas a durable task pauses. The line is logged
@@ -25,7 +25,7 @@ def recommend_durable_task(context: Context) -> None:
     )
 
 
-def warn_shared_method(context: Context, name: str) -> None:
+def warn_shared_method(context: AttemptState, name: str) -> None:
     """Warn that a task calls the step method ``name`` without arguments on more than one object.
 
     Only their order tells such calls apart, so a replay could give one object the stored result of another.
@@ -39,7 +39,7 @@ def warn_shared_method(context: Context, name: str) -> None:
     )
 
 
-def warn_unreadable_value(context: Context, name: str, error: Exception) -> None:
+def warn_unreadable_value(context: AttemptState, name: str, error: Exception) -> None:
     """Log the codec's error for the signal or result ``name``, at which the task is pausing."""
     _get_log().warning(
         "task pauses because a value cannot be decoded",

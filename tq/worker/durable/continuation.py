@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.attempts.outcomes import Continuation
+from tq.worker.attempts.state import AttemptState
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL, PendingError, create_stop_error, waiting_asyncio_tasks
 from tq.worker.durable.continue_request import ContinueRequest
 from tq.worker.durable.flush import await_until
@@ -74,7 +75,7 @@ def _cancel_function(ended_task: Any, function_task: Any, request: ContinueReque
         request.has_cancelled_function = function_task.cancel()
 
 
-def check_wait(context: Context, *, awaits_signal: bool) -> None:
+def check_wait(context: AttemptState, *, awaits_signal: bool) -> None:
     """Interrupt a durable wait that must not continue because the task continues as new."""
     request = context.continue_request
     if request is None:

@@ -12,9 +12,10 @@ from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAI
 from tq.model.reports import LimitedBody
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.verdicts import Stopped
-from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
+from tq.worker.attempts.checkpoints import afetch_page, create_loop_event, fetch_page
+from tq.worker.attempts.interruptible_wait import InterruptibleWait
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
-from tq.worker.context import is_last_attempt, is_worker
+from tq.worker.context import Context, is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.writer import Condition
 
@@ -96,26 +97,26 @@ async def aflush(step_log: StepLog) -> None:
         raise step_log.writer.failure
 
 
-def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+def finish_run(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """Close the step log after the function has finished, and return the attempt's final outcome.
 
     First waits for the steps that are still running, and for their records to be stored.
     """
     _close(step_log, outcome)
     wait_until(step_log, step_log.is_idle)
-    _record_end(step_log, outcome)
+    _record_end(context, step_log, outcome)
     wait_until(step_log, step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
 
-async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+async def afinish_run(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome.
 
     First waits for the steps that are still running, and for their records to be stored.
     """
     _close(step_log, outcome)
     await await_until(step_log, step_log.is_idle)
-    _record_end(step_log, outcome)
+    _record_end(context, step_log, outcome)
     await await_until(step_log, step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
@@ -147,7 +148,7 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     step_log.close()
 
 
-def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
+def _record_end(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> None:
     """Append the final records to the task's step history after the task function has ended.
 
     The history may hold steps from earlier attempts that the function did not call this time. One record lists them, so
@@ -155,7 +156,6 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     handle are recorded too.
     """
     kind, body = outcome
-    context = step_log.context
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
     # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.

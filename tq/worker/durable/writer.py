@@ -7,7 +7,7 @@ written meanwhile form the next batch. The methods may be called from any thread
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq import limits
 from tq.errors import StaleFence, TqError, Unsupported
@@ -16,19 +16,15 @@ from tq.model.enums import ReportOutcome
 from tq.model.reports import Rejection, ReportStatus
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Snooze, Stopped
+from tq.worker.attempts.state import AttemptState
+from tq.worker.attempts.state import Row as Row
+from tq.worker.attempts.state import WriteCallback as WriteCallback
+from tq.worker.attempts.state import WriteResult as WriteResult
 from tq.worker.attempts.value_outbox import too_many_values
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
 
 BATCH_BYTES: Final = limits.MIB
 BATCH_ROWS: Final = 20
-Row = tuple[bytes, bytes | None, bool]
-"""A step record, its compensation task or None, and whether it shows that the run has made progress."""
 Condition = Callable[[], bool]
-WriteResult = tuple[int, list[ReportStatus]] | TqError
-"""The result of writing a batch: its log time and a report status for each record, or an error."""
-WriteCallback = Callable[[WriteResult], None]
 
 
 class MemoryLost(Fatal):
@@ -86,7 +82,7 @@ def worker_too_old() -> NeedsUpgrade:
 class StepWriter:
     """Batches and sends the step records of one run."""
 
-    def __init__(self, context: Context, on_stored: Callable[[int], None]) -> None:
+    def __init__(self, context: AttemptState, on_stored: Callable[[int], None]) -> None:
         """Create a writer that calls ``on_stored`` with the cluster time at which each batch was stored."""
         self.next_number = 0  # The number of the next record, counted across all runs of the task.
         # The exception to raise in the function because records could not be stored, or None.
