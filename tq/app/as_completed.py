@@ -82,9 +82,10 @@ class Completed(Generic[T]):
         self._events: Any = None  # The subscription to task events, or None if a new one is needed.
         self._poller: StatePoller | None = None  # Replaces the subscription if the API key does not allow one.
         self._is_durable = False  # Whether the caller is a task with a step history.
+        self._has_recorded_children = False  # Whether the tasks have been listed for the caller's cleanup.
         self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
         # A suspended durable task is woken when one of these tasks finishes. Each value tells whether cancelling the
-        # durable task also cancels that task, which is never the case here.
+        # durable task also cancels that task, which here happens only through `wait_for_cleanup`.
         self._awaited = {to_bytes("id", task_id): False for task_id in self._unfinished}
         # Identifies this iteration in the calling task's step history.
         self._key = digest(b"next\0", *sorted(self._awaited))
@@ -220,6 +221,9 @@ class Completed(Generic[T]):
         do.
         """
         step_log = operation.step_log
+        if step_log.children is not None and not self._has_recorded_children:
+            self._has_recorded_children = True
+            step_log.children.record_wait(self._awaited)
         if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
             with step_log.waits.working():  # The task must not be suspended before the record is stored.
                 # `is_open` marks a wait that has started but has no result yet.

@@ -14,7 +14,7 @@ from tq import App, Fatal, Retry, first, group, sleep, step
 
 KEYS = 2
 DEPTH_MAX = 2
-PATTERNS = ("single", "gather", "task group", "group", "chain", "first", "timeout", "returned")
+PATTERNS = ("single", "gather", "task group", "group", "chain", "fan-out", "first", "timeout", "returned")
 
 
 class Effect(NamedTuple):
@@ -96,6 +96,8 @@ class Hosting:
                 await group([one, two])
             case "chain":
                 await one.then(self._configure, path=f"{path}/c")
+            case "fan-out":
+                await one.then(group([two]))
             case "first":
                 await first(one, two, 4)
                 raise Fatal("only an unsuccessful saga cancels the losers")

@@ -778,7 +778,10 @@ class Model:
         for count in range(min(command.max_n, capacity)):  # A batch counts as one task.
             passed = dict(self.fairness.grants_while_overdue)
             if self.choices.queues.isdisjoint(queues):
+                had_overdue_task = self.fairness.has_overdue_task
                 tasks = list(filter(None, [self._next_task(session, queues)]))
+                if count and self.fairness.has_overdue_task and not had_overdue_task:
+                    self.choices.queues.update(queues)
             else:
                 tasks = self.choices.next_tasks(session, queues, len(granted), has_slot=count < slots)
             if not tasks or (count >= slots and not self.is_prefetchable(tasks[0], session)):

@@ -4,6 +4,8 @@ Head starts are only bounded, and they affect fair rounds and priority aging. In
 batches, the model therefore does not predict a claim. It follows the actual grants, and checks that each one was
 allowed, that none overtook a task that had to start first, and that no such task was left behind. The IDs of hooks are
 also adopted.
+
+The same applies once a claim's own grants have uncovered an overdue task, because that claim need not notice it.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ class Cleanup:
     grace: int
     has_cancelled: bool = False
     stopped_count: int = 0
+    has_child_stopped: bool = False
 
 
 class Cleanups:
@@ -66,18 +67,20 @@ class Cleanups:
 
     def advance(self, task: Task) -> None:
         model, cleanup = self.model, task.cleanup
-        if not cleanup.has_cancelled:
-            cleanup.has_cancelled = True
+        children = task.cancelled_children[cleanup.stopped_count :]
+        if not cleanup.has_cancelled or (cleanup.has_child_stopped and not children):
+            cleanup.has_cancelled, cleanup.has_child_stopped = True, False
             ids = [id for id, queues in task.awaited_children[::-1] if self._may_cancel(id, queues)]
             model.groups.work_queue.append(("abandon", b"", ids, (task.created, cleanup.grace, task.id)))
             self.continue_later(task)
-        elif children := task.cancelled_children[cleanup.stopped_count :]:
+        elif children:
             for id in children:
                 if self._wait(task, id):
                     return
                 cleanup.stopped_count += 1
                 if self._is_unfinished(id):
                     break
+                cleanup.has_child_stopped = True
             self.continue_later(task)
         elif task.undos and not task.is_undone:
             model.undos.schedule(task, was_interrupted=False)

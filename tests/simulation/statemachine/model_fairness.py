@@ -30,6 +30,7 @@ class Fairness:
         self.next_ordinals: dict[str, int] = {}  # The next position in a round, for each queue with fair keys
         self.current_rounds: dict[tuple[str, int], int] = {}  # Keyed by (queue, priority)
         self.grants_while_overdue: dict[str, int] = {}  # Grants made while a task has exceeded wait_max
+        self.has_overdue_task = False  # At the latest predicted grant
         self.last_rounds: dict[tuple[str, int, str | None], int] = {}  # Keyed by (queue, priority, fair key)
         self.lines: dict[tuple[Key, int], Line] = {}  # Keyed by (limit, priority)
 
@@ -102,7 +103,7 @@ class Fairness:
 
     def pick_aged_task(self, ready: list[Task], queues: list[str]) -> Task | None:
         """Count a grant among the ``ready`` tasks. On every tenth, return the overdue task that receives it."""
-        overdue_task = None
+        overdue_task, self.has_overdue_task = None, False
         for queue in queues:
             wait_max = self.model.settings(queue).get("wait_max_ms")
             heads: dict[object, Task] = {}
@@ -112,6 +113,7 @@ class Fairness:
             if wait_max is None or oldest is None or self.model.time - oldest.ready_since <= wait_max:
                 self.grants_while_overdue.pop(queue, None)
                 continue
+            self.has_overdue_task = True
             self.grants_while_overdue[queue] = self.grants_while_overdue.get(queue, 0) + 1
             if self.grants_while_overdue[queue] >= 10 and overdue_task is None:
                 overdue_task = oldest

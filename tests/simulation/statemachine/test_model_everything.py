@@ -98,8 +98,6 @@ def test_every_command_matches_the_model_and_declares_its_format(first_seed: int
         assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"
 
 
-# Seed 57 meets a gap in the model of priority aging: a claim does not count its grants to overdue tasks that were
-# behind a new task in a queue with fair keys.
-@pytest.mark.parametrize("seed", range(57) if LONG else (1, 2, 14))
+@pytest.mark.parametrize("seed", range(64) if LONG else (1, 2, 14))
 def test_cleanup_matches_the_model(seed: int) -> None:
     run(seed, ModelledCleanupGenerator)

@@ -3,6 +3,9 @@
 A queue is overdue for a worker if the first task of some lane and priority that the worker can run has been pending for
 longer than ``wait_max``. While that is so, every tenth grant goes to the task that has been pending longest. The number
 of grants since the last such grant is stored in KEYS, and is deleted when no task is overdue.
+
+While no queue is overdue, a claim selects many tasks together. An overdue task that these grants uncover, for example
+behind the new task of another fair key, counts only from the next selection.
 """
 
 from __future__ import annotations
