@@ -18,7 +18,7 @@ from tq.model.task_spec import ON_DONE
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import cancelled_children, cleanup_record, undo
 from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import task as t
@@ -129,6 +129,8 @@ def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFu
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None or ctx.state_format < WORKFLOW_RULES_FORMAT:
         return False
+    if _was_cancelled_by_cleanup(ctx, task, delegated[0]):
+        return False  # An ordinary retry restarts all cancelled parts in order, including those before a group.
     incomplete_ids = _find_incomplete(ctx, delegated[0])
     if incomplete_ids is None:
         return False
@@ -138,6 +140,13 @@ def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFu
     start_time_limits(ctx, task, None, read_spec(ctx, task.id).deadline_ms)
     _wait_for(ctx, task, delegated[0], is_retried=True)
     return True
+
+
+def _was_cancelled_by_cleanup(ctx: ApplyContext, task: Task, delegate_id: bytes) -> bool:
+    # The delegate is cancelled before the task's other children, so the first slice is enough.
+    return cleanup_record.is_enabled(ctx, task) and any(
+        id == delegate_id for _number, id in cancelled_children.read_from(ctx, task.id, 0)
+    )
 
 
 def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
