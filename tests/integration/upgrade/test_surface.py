@@ -29,7 +29,8 @@ NOT_CALLED_BY_PROGRAMS = {
 }  # fmt: skip
 HARMLESS_CHANGES = {
     "[storage]": {"checkpoint_ms defaults to 100"},  # The interval affects only speed.
-    "tq submit": {"--queue defaults to 'default'"},  # The command applies this default itself, as does the next one.
+    "tq submit": {"--queue defaults to 'default'"},  # The command applies this default itself, as do the next two.
+    "tq keys create": {"--role defaults to 'app'"},
     "tq config init": {"--name defaults to 'tq'"},
     "tq.contrib.pydantic_ai": {"call_tool", "request", "request_stream"},
 }
