@@ -28,7 +28,7 @@ from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.batch import Batch
-from tq.contrib.celery_transport.beat_ownership import find_owner, is_ownerless_entry, name_owner, with_owner
+from tq.contrib.celery_transport.beat_ownership import choose_owner, find_owner, may_belong_to, name_app, with_owner
 from tq.contrib.celery_transport.messages import NO_TAG, build_task_spec
 from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.contrib.celery_transport.transport import Channel, Transport
@@ -80,6 +80,7 @@ class Scheduler(beat.Scheduler):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._registered: dict[str, CronSpec] = {}
         self._cluster_id: str | None = None  # The cluster that has the registered entries.
+        self._owner = ""
         self._clock = SteadyClock()
         self._next_check_s = 0.0
         self._check_log = RetryLog(log, "checking that the cluster has beat's entries")
@@ -94,6 +95,8 @@ class Scheduler(beat.Scheduler):
         self._ensure_connected()
         existing = {cron.name: cron for cron in self._call_with_retry(transport.tq.crons)}
         self._registered, self._cluster_id = {}, transport.tq.cluster_id
+        key_name = self._call_with_retry(transport.tq.who_am_i).name
+        self._owner = choose_owner(self.app, key_name, self.schedule, existing)
         for name, entry in list(self.schedule.items()):
             try:
                 # The spec is None if tq cannot express the entry. This beat process then keeps running it.
@@ -148,27 +151,29 @@ class Scheduler(beat.Scheduler):
         log.warning("beat: the tq cluster was restored or replaced, so beat has registered its entries again")
 
     def _register(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
-        owner = name_owner(self.app)
         # Do not overwrite someone else's schedule for a different task.
-        if previous is not None and find_owner(previous) != owner and previous.type != spec.task.type:
+        if previous is not None and find_owner(previous) != self._owner and previous.type != spec.task.type:
             raise InvalidRequest(
                 f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
             )
-        client.set_cron_spec(attrs.evolve(spec, task=with_owner(spec.task, owner)), by=owner)
+        client.set_cron_spec(attrs.evolve(spec, task=with_owner(spec.task, self._owner)), by=name_app(self.app))
 
     def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:
-        """Remove this app's schedules that are no longer configured, and report those whose app is unknown."""
-        owner = name_owner(self.app)
-        others = [cron for name, cron in existing.items() if name not in self._registered]
-        for cron in others:
-            if find_owner(cron) == owner:
+        """Remove this beat's schedules that are no longer configured, and report those that may be another beat's."""
+        leftovers = []
+        for cron in existing.values():
+            if cron.name in self._registered:
+                continue
+            if find_owner(cron) == self._owner:
                 with suppress(NotFound):  # Another beat process has just removed it.
-                    client.remove_cron(cron.name, by=owner)
-        if leftovers := [f"{cron.name} ({cron.type})" for cron in others if is_ownerless_entry(cron)]:
+                    client.remove_cron(cron.name, by=name_app(self.app))
+                    log.warning("beat: removed the schedule %s, which this beat no longer registers", cron.name)
+            elif may_belong_to(cron, self.app):
+                leftovers.append(f"{cron.name} ({cron.type})")
+        if leftovers:
             log.warning(
-                "beat: these schedules keep running, although they are not this app's current entries: %s. An earlier "
-                "release of tq registered them without recording their app. Unless another app uses them, remove each "
-                "with `tq cron remove NAME`",
+                "beat: these schedules keep running, although they are not this beat's current entries: %s. They may "
+                "belong to another beat process. If they do not, remove each with `tq cron remove NAME`",
                 ", ".join(leftovers),
             )
 

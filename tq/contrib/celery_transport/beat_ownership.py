@@ -1,12 +1,15 @@
 """Identifies the schedules that ``celery beat`` has registered for an app.
 
 The owner is a header of the schedule's task. The schedule's ``by`` field cannot identify it, because the broker stores
-the name of the API key there, and several apps can share a key.
+the name of the API key there, and several apps can share a key. An app's name is not enough either, because its beat
+processes can have different entries.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
 from typing import Final
 
 import attrs
@@ -18,10 +21,27 @@ from tq.contrib.celery_transport.messages import NO_TAG
 
 OWNER_HEADER: Final = "celery-beat-owner"
 _OWNER_PREFIX: Final = "celery beat of "  # Stored schedules contain this text.
+_SEPARATOR: Final = "; "
+_BUILT_IN_ENTRY: Final = "celery.backend_cleanup"  # Every beat can have this entry, so it identifies none.
 
 
-def name_owner(app: Celery) -> str:
+def name_app(app: Celery) -> str:
     return f"{_OWNER_PREFIX}{app.main}, queue {app.conf.task_default_queue}"
+
+
+def choose_owner(app: Celery, key_name: str, entries: Iterable[str], existing: Mapping[str, CronInfo]) -> str:
+    """Return the owner under which a beat registers ``entries``, and whose other schedules it removes.
+
+    A beat keeps the owner that its entries already have. If they are all new, its API key identifies it. If their owner
+    is unknown or ambiguous, it becomes a new owner, so that it removes nothing.
+    """
+    names = sorted(set(map(str, entries)) - {_BUILT_IN_ENTRY})
+    owners = {find_owner(existing[name]) for name in names if name in existing and may_belong_to(existing[name], app)}
+    if not owners:
+        return f"{name_app(app)}{_SEPARATOR}key {key_name}" if key_name else name_app(app)
+    if len(owners) == 1 and (owner := owners.pop()) is not None:
+        return owner
+    return f"{name_app(app)}{_SEPARATOR}entries {blake2b(json.dumps(names).encode(), digest_size=8).hexdigest()}"
 
 
 def with_owner(task: TaskSpec, owner: str) -> TaskSpec:
@@ -33,10 +53,10 @@ def find_owner(cron: CronInfo) -> str | None:
     return dict(cron.task.headers).get(OWNER_HEADER, cron.by if cron.by.startswith(_OWNER_PREFIX) else None)
 
 
-def is_ownerless_entry(cron: CronInfo) -> bool:
-    """Return whether some app's beat has registered the schedule without recording an owner."""
-    if find_owner(cron) is not None:
-        return False
+def may_belong_to(cron: CronInfo, app: Celery) -> bool:
+    """Return whether a beat has registered the schedule for this app, or without recording an owner."""
+    if (owner := find_owner(cron)) is not None:
+        return (owner + _SEPARATOR).startswith(name_app(app) + _SEPARATOR)
     try:
         return bool(json.loads(cron.task.payload)["properties"]["delivery_tag"] == NO_TAG)
     except (ValueError, LookupError, TypeError):  # The payload is not a Celery message.

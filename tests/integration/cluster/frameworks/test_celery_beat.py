@@ -32,16 +32,22 @@ def list_schedules(client):
     return {cron.name: cron.type for cron in client.crons()}
 
 
-def test_deploy_replaces_only_the_apps_own_entries(node, admin, monkeypatch, caplog):
+def start_earlier_release(*arguments):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(beat, "with_owner", lambda task, _owner: task)
+        patch.setattr(beat.Scheduler, "_remove_obsolete", lambda *_arguments: None)
+        start_beat(*arguments)
+
+
+def test_deploy_replaces_only_the_apps_own_entries(node, admin, caplog):
     first, second = (admin.create_key(name, "operator").key for name in ("first", "second"))
-    start_beat(node, first, {"deleted": "a", "renamed": "b", "changed": "c"})
+    start_earlier_release(node, first, {"leftover": "f", "adopted": "g"})
+    start_earlier_release(node, None, {"keyless": "h"})
+    start_beat(node, None, {})
+    start_beat(node, first, {"deleted": "a", "renamed": "b", "changed": "c", "adopted": "g"})
     start_beat(node, first, {"other-app": "d"}, name="blog")
     admin.set_cron("manual", "@daily", "e")
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(beat, "with_owner", lambda task, _owner: task)
-        earlier_release.setattr(beat.Scheduler, "_remove_obsolete", lambda *_arguments: None)
-        start_beat(node, first, {"leftover": "f", "adopted": "g"})
-        start_beat(node, None, {"keyless": "h"})
+    caplog.clear()
     entries = {"new-name": "b", "changed": "x", "adopted": "g"}
     kept = {"other-app": "d", "manual": "e", "leftover": "f"}
 
@@ -50,8 +56,19 @@ def test_deploy_replaces_only_the_apps_own_entries(node, admin, monkeypatch, cap
     assert list_schedules(admin) == entries | kept
     (warning,) = [message for message in caplog.messages if "tq cron remove" in message]
     assert [name for name in entries | kept if name in warning] == ["leftover"]
-    start_beat(node, None, {})
-    assert list_schedules(admin) == kept
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["new with two keys", "upgraded with one key"])
+def test_beats_of_one_app_keep_each_others_entries(node, admin, is_upgraded):
+    first = admin.create_key("first", "operator").key
+    second = first if is_upgraded else admin.create_key("second", "operator").key
+    common = {"celery.backend_cleanup": "cleanup"}
+    for start in (start_earlier_release if is_upgraded else start_beat, start_beat, start_beat):
+        start(node, first, {"eu": "a", "deleted": "b", **common})
+        start(node, second, {"us": "a", **common})
+        assert list_schedules(admin).keys() == {"eu", "deleted", "us", *common}
+    start_beat(node, first, {"eu": "a", **common})
+    assert list_schedules(admin).keys() == {"eu", "us", *common}
 
 
 def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
