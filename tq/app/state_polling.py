@@ -8,7 +8,7 @@ from typing import Final
 from tq.app.effects import Effects, client_call
 from tq.app.interfaces import AppInterface
 from tq.client.sync_client import Client
-from tq.errors import NotFound, WaitTimeout
+from tq.errors import BrokerUnavailable, NotFound, WaitTimeout
 from tq.model.enums import FINAL_STATE_NAMES
 
 INTERVAL_S_MIN: Final = 0.02
@@ -25,7 +25,8 @@ class StatePoller:
     def poll(self, ids: list[str], wait_s_max: float | None) -> Effects[list[str]]:
         """Wait for up to one interval, and return those of ``ids`` that have finished, in the order of finishing."""
         # Unlike a sleep, this wait ends as soon as the first task finishes, and follows a test's virtual clock.
-        with suppress(WaitTimeout, NotFound):
+        # It is too short for a reconnection, so only the next request, with the usual timeout, reports an outage.
+        with suppress(WaitTimeout, NotFound, BrokerUnavailable):
             yield client_call(self._app, Client.wait, ids[0], min(self._interval_s, wait_s_max or INTERVAL_S_MAX))
         finished = select_finished(ids, (yield from client_call(self._app, Client.states, ids)))
         self._interval_s = INTERVAL_S_MIN if finished else min(2 * self._interval_s, INTERVAL_S_MAX)

@@ -23,7 +23,7 @@ from tq import (
     sleep,
     step,
 )
-from tq.testing import MemoryBroker, memory_broker
+from tq.testing import MemoryBroker, cluster, memory_broker
 
 app = App()
 
@@ -216,3 +216,14 @@ def test_restricted_key_receives_only_the_events_of_its_own_groups(broker: Memor
     for handle in (own, *others):
         handle.cancel()
     assert [[event.id for event in events] for events in streams] == [[own.id], [own.id], []]
+
+
+def test_task_with_a_worker_key_waits_through_a_broker_restart() -> None:
+    with cluster(1) as brokers:
+        brokers.run(app, concurrency=10)
+        handle = gather.options(retry=Retry(max_attempts=1)).submit(2)
+        brokers.advance(0.5)
+        node = brokers.kill(brokers.nodes[0])
+        brokers.advance(2)
+        brokers.restart(node)
+        assert sorted(handle.result()) == [3, 4, 5]
