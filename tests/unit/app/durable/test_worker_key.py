@@ -8,9 +8,9 @@ from tq import App, PermissionDenied, Retry, TaskFailed, group
 from tq.app.durable.step_call import id_with_same_time
 from tq.app.durable.step_keys import digest
 from tq.broker.authz import child_retries
-from tq.errors import Unsupported
+from tq.errors import InvalidState, NotFound, Unsupported
 from tq.model.child_ids import derive_child_id
-from tq.model.enums import FOLLOW
+from tq.model.enums import FOLLOW, WAIT
 from tq.model.task_spec import ON_DONE, encode
 from tq.protocol import messages as m
 from tq.testing import memory_broker
@@ -47,18 +47,23 @@ OWN = {
     "chain": lambda: charge.task(5).then(charge).result(),
     "chain after a shared task": lambda: total.options(id=SHARED).task([5]).then(charge).result(),
     "group": lambda: group([charge.task(2), charge.task(3)]).then(total).result(),
-    "delegate": lambda: delegating.task(5).result(),
+    "group of chains": lambda: sum(group([charge.task(2).then(charge), charge.task(3).then(charge)]).result()),
+    "nested groups": lambda: sum(group([group([charge.task(2)]).then(total), charge.task(3)]).result()),
     "grandchild": lambda: async_parent.task().result(),
 }
 OTHER = {
     "shared": lambda: charge.options(id=SHARED).task(5).result(),
     "shared in a chain": lambda: charge.options(id=SHARED).task(5).then(charge).result(),
 }
+CASCADING = {
+    "delegate": lambda: delegating.task(5).result(),
+    "shared member": lambda: sum(group([charge.options(id=SHARED).task(5)]).result()),
+}
 
 
 @app.durable_task(retry=ONCE)
 def parent(wait: str) -> int:
-    return (OWN | OTHER)[wait]()
+    return (OWN | OTHER | CASCADING)[wait]()
 
 
 @app.durable_task(retry=ONCE)
@@ -115,6 +120,14 @@ def test_other_awaited_task_is_named(broker, wait):
     assert_needs_an_operator(broker, wait, lambda _dead: SHARED)
 
 
+@pytest.mark.parametrize("wait", CASCADING)
+def test_child_whose_retry_would_cascade_is_named(broker, wait):
+    def find_child(dead):
+        return dead.group or next(iter(broker.client.list_all(type=delegating.name))).id
+
+    assert_needs_an_operator(broker, wait, find_child)
+
+
 def test_group_that_is_too_large_to_check_is_named(broker, monkeypatch):
     monkeypatch.setattr(child_retries, "CHECKED_MAX", 1)
     assert_needs_an_operator(broker, "group", lambda dead: dead.group)
@@ -152,8 +165,6 @@ class LeaseHolder:
 
     def __init__(self, broker):
         self.broker = broker
-        self.older = self.submit_cancelled()
-        broker.advance(1)
         self.client = self.connect("holder", "worker")
         self.session = self.client.register_worker(["job"], ["shop"])
         self.grant = self.submit_claimed()
@@ -221,21 +232,32 @@ def test_permission_ends_with_the_lease(holder):
 
 
 def test_child_in_a_hidden_queue_looks_missing(holder):
-    missing = holder.retry([holder.child]).items
-    assert holder.retry([holder.submit_cancelled("bank", id=holder.child)]).items == missing
+    with pytest.raises(NotFound) as missing:
+        holder.retry([holder.child])
+    with pytest.raises(NotFound) as hidden:
+        holder.retry([holder.submit_cancelled("bank", id=holder.child)])
+    assert (str(hidden.value), hidden.value.detail) == (str(missing.value), missing.value.detail)
     assert holder.broker.client.states([holder.child]) == ["cancelled"]
 
 
-@pytest.mark.parametrize("target", ["older", "dependent of a hidden task"])
-def test_retry_does_not_cascade_to_other_work(holder, target):
-    id = holder.older
-    if target != "older":
-        id = holder.broker.client.submit("job", queue="shop", depends_on=[holder.submit_cancelled("bank")]).raw_id
+def test_retry_of_an_unfinished_child_is_not_proposed(holder):
+    holder.submit_claimed(holder.child)
+    with pytest.raises(InvalidState):
+        holder.retry([holder.child])
+
+
+@pytest.mark.parametrize("link", ["delegate", "wait"])
+def test_retry_does_not_cascade_to_newer_work(holder, link):
     child = holder.submit_claimed(holder.child)
-    holder.session.report_many([[child.raw_id, child.fence, FOLLOW, [id, "result"]]])
+    other = holder.broker.client.submit("job", queue="shop").raw_id
+    rows = [[child.raw_id, child.fence, 0, b"row", None, True]]
+    holder.request(lambda rid: m.Remember(rid, uuid.UUID(holder.session.id).bytes, rows), m.RememberReply)
+    outcome = [FOLLOW, [other, "result"]] if link == "delegate" else [WAIT, [[[other, True]], None, True]]
+    holder.session.report_many([[child.raw_id, child.fence, *outcome]])
     holder.client.cancel(holder.child)
     with pytest.raises(PermissionDenied):
         holder.retry([holder.child])
+    assert holder.client.states([other]) == ["cancelled"]
 
 
 def test_compensation_waits_for_a_later_child_but_not_for_a_hidden_task(holder):
