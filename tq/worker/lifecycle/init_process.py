@@ -14,6 +14,7 @@ from typing import Final
 
 FORWARDED: Final = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
 SIGNAL_EXIT_BASE: Final = 128
+SWEEP_S: Final = 1.5  # The sweeper gives programs a second to exit.
 
 
 def main(command: list[str]) -> int:
@@ -36,10 +37,20 @@ def main(command: list[str]) -> int:
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if pid == worker:
+                _wait_for_orphans()
                 code = os.waitstatus_to_exitcode(status)
                 return code if code >= 0 else SIGNAL_EXIT_BASE - code
             if not pid:
                 break
+
+
+def _wait_for_orphans() -> None:
+    """Let the sweeper end the worker's subprocesses, because the kernel kills every process when PID 1 exits."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
+    signal.setitimer(signal.ITIMER_REAL, SWEEP_S)
+    with suppress(ChildProcessError):  # No process is left.
+        while os.waitpid(-1, os.WNOHANG)[0] or signal.sigwait({signal.SIGCHLD, signal.SIGALRM}) == signal.SIGCHLD:
+            pass
 
 
 if __name__ == "__main__":
