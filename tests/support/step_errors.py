@@ -17,7 +17,9 @@ class Caught(NamedTuple):
     history: bytes
 
 
-def catch_around_step(error: Exception, codec: Codec | None = None, then: Callable[[Any], object] = str) -> Caught:
+def catch_around_step(
+    error: Exception, codec: Codec | None = None, then: Callable[[Any], object] = str, *, is_durable: bool = True
+) -> Caught:
     """Raise the error in a step. The task catches it, and calls ``then`` with it."""
     app, copies = App(codec=codec), []
 
@@ -25,7 +27,7 @@ def catch_around_step(error: Exception, codec: Codec | None = None, then: Callab
     def fail() -> None:
         raise error
 
-    @app.durable_task(retry=Retry(max_attempts=1))
+    @(app.durable_task if is_durable else app.task)(retry=Retry(max_attempts=1))
     def handle_error() -> None:
         try:
             fail()

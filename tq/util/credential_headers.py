@@ -1,7 +1,8 @@
 """Recognizes and masks the HTTP headers that carry credentials.
 
 Applications branch on the text of errors, so prose such as "authorization: declined" must stay as it is. A header is
-masked only if it is quoted as in a dict, or if its name or value could not be prose.
+masked only if it is quoted as in a dict, or if its name or value could not be prose. Likewise, the lowercase keys
+"authorization" and "cookie" are common in ordinary data. They count only among headers, or with a header's syntax.
 """
 
 from __future__ import annotations
@@ -18,9 +19,13 @@ _NAME: Final = rf"authorization|cookie|apikey|{_KEY_NAME}"
 # WSGI servers pass the header X-Api-Key as HTTP_X_API_KEY.
 _FULL_NAME: Final = rf"(?:[\w-]{{1,40}}-)?(?:{_NAME})|HTTP_\w{{0,40}}(?:{_NAME.replace('-', '_')})"
 _QUOTED_NAME: Final = rf"""b?\\?['"](?:{_FULL_NAME})\\?['"]"""
-_PATTERNS: Final = (
-    # An entry of a dict or of a list of pairs, possibly inside another quoted string.
-    rf"""((?:{_QUOTED_NAME}: ?\[?|(?:[\[(]|[\])], ?)[\[(]{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+""",
+_WORDS: Final = ("authorization", "cookie")
+# A scheme, a cookie or parameter, a JSON Web Token, or a value that is longer than common IDs.
+_HEADER_VALUE: Final = r"(?:bearer|basic|token) |[\w-]+ [\w.~+/:|-]{16}|(?:[\w-]+ )?[\w.+/-]+=|eyJ|[\w.~+/:|-]{40}"
+_DATA_ENTRY: Final = rf"""\\?['"](?-i:{"|".join(_WORDS)})\\?['"]: ?\[?\\?['"](?!{_HEADER_VALUE})"""
+# An entry of a dict or of a list of pairs, possibly inside another quoted string.
+_ENTRY: Final = rf"""((?:{_QUOTED_NAME}: ?\[?|(?:[\[(]|[\])], ?)[\[(]{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+"""
+_LINES: Final = (
     # A header line, as in a `curl` command.
     r"(authorization: ?)(?:(?:bearer|basic|token) [\w.~+/=:|-]{8,}|(?:[\w-]{1,20} )?[\w.~+/=:|-]{32,})",
     r"(authorization: ?)(?:digest|oauth|aws4-hmac-sha256) \w+=[^\r\n'\\]+",
@@ -36,10 +41,17 @@ def is_credential_header(name: object) -> bool:
     return isinstance(name, str) and re.fullmatch(_FULL_NAME, name, re.IGNORECASE) is not None
 
 
-def mask_headers(text: str) -> str:
+def is_ordinary_data(name: object, value: object) -> bool:
+    """Return whether a dict entry that is not among headers only shares its name with a credential header."""
+    is_word = isinstance(name, str) and name in _WORDS
+    return is_word and isinstance(value, str) and not re.match(_HEADER_VALUE, value, re.IGNORECASE)
+
+
+def mask_headers(text: str, *, is_headers: bool = False) -> str:
     """Return the text with the values of its credential headers masked."""
-    if _may_have_header(text.lower()):
-        for pattern in _PATTERNS:
+    if _may_have_header(lowered := text.lower()):
+        entry = _ENTRY if is_headers or "headers" in lowered else f"(?!{_DATA_ENTRY}){_ENTRY}"
+        for pattern in (entry, *_LINES):
             text = re.sub(pattern, rf"\1{MASK}", text, flags=re.IGNORECASE)
     return text
 

@@ -7,15 +7,16 @@ import datetime
 import logging
 import smtplib
 import subprocess
-from collections import deque
+from collections import ChainMap, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from email import message_from_string
 from functools import reduce
 from pathlib import Path
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -105,6 +106,12 @@ KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
     "urllib": (HTTPError("/", 429, "Slow", message_from_string("retry-after: 7"), None), lambda e: e.headers["Retry-After"]),
     "prose about credentials": (ValueError("card authorization: declined. Unknown cookie: oatmeal"), lambda e: e.args),
     "other keys": (ServiceError({"Idempotency-Key": "a", "token": "b", "authorization": {"id": "c"}}), lambda e: e.args),
+    "data named like a header": (ServiceError({"authorization": "iauth_1JVXl82eZvKYlo2C", "cookie": ["Not valid."]}), lambda e: e.args),
+    "JSON named like a header": (ServiceError('{"authorization": "declined"}'), lambda e: e.args),
+    "container subclass": (ValueError(defaultdict(list, a=[Path("a")])), lambda e: copy.deepcopy(e.args)),
+    "named zone": (ValueError([datetime.datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))]), lambda e: e.args),
+    "order of a set": (ValueError({"missing": set(range(7, 16, 8))}), lambda e: e.args),
+    "text of headers": (ServiceError(headers=ChainMap({"A": "b"})), lambda e: (e.headers["A"], repr(e.headers))),
     "header names": (ServiceError(["authorization", "cookie"]), lambda e: e.args),
 }
 # fmt: on
@@ -233,6 +240,9 @@ CREDENTIALS = [
     f'{{"headers":{{"authorization":"{TOKEN}"}}}}',
     f'GET /\r\nCookie: a="1"; b={TOKEN}\r\nAuthorization: Digest response="{TOKEN}"\r\n'.encode(),
     ServiceError(headers={"Authorization": TOKEN}),
+    ServiceError(headers={"authorization": TOKEN}),
+    ServiceError(headers=MappingProxyType({"authorization": TOKEN})),
+    {"authorization": f"Bearer {TOKEN}", "cookie": f"id={TOKEN}"},
 ]
 
 
@@ -243,6 +253,57 @@ def test_credentials_are_not_stored(value: Any) -> None:
     assert TOKEN.encode() not in history
     assert TOKEN not in repr((copies[1].args, vars(copies[1])))
     assert repr(value) == before
+
+
+class RequestError(ServiceError):
+    request: Any
+
+    def __str__(self) -> str:
+        return f"cannot send {self.request}"
+
+
+LINE = f"Authorization: Bearer {TOKEN}"
+
+
+@pytest.mark.parametrize(
+    ("error", "observe"),
+    [
+        *((ValueError(value), str) for value in CREDENTIALS),
+        (subprocess.CalledProcessError(22, ["curl", "-H", LINE, Path("a")]), str),
+        (subprocess.CalledProcessError(22, "curl", stderr=LINE), lambda e: e.stderr),
+        (OSError(5, LINE), str),
+        (RequestError(request=SimpleNamespace(line=LINE)), str),
+        (ExceptionGroup("failed", [KeyError(1), ValueError(LINE)]), repr),
+    ],
+)
+def test_masking_repeats_no_step_of_a_plain_task(error: Exception, observe: Callable[[Any], str]) -> None:
+    reported = []
+
+    @step(name="report")
+    def report(text: str) -> None:
+        reported.append(text)
+
+    first, _replayed = catch_around_step(error, then=lambda e: report(observe(e)), is_durable=False).copies
+    assert first is error
+    assert len(reported) == 1
+    assert TOKEN not in reported[0]
+
+
+def test_plain_task_keeps_the_attributes_of_a_masked_object() -> None:
+    error = RequestError(request=SimpleNamespace(url="/", line=LINE))
+    assert catch_around_step(error, is_durable=False).copies[0].request.url == "/"
+
+
+def test_container_with_stored_text_can_be_passed_to_a_step() -> None:
+    reported = []
+
+    @step(name="report")
+    def report(paths: dict[str, set[Path]], names: set[Path]) -> None:
+        reported.append((paths, names))
+
+    names = {Path("a"), Path("b")}
+    catch_around_step(ValueError({"missing": names}, names), then=lambda e: report(*e.args))
+    assert reported == [({"missing": names}, names)]
 
 
 def test_masking_keeps_the_other_fields() -> None:

@@ -8,13 +8,13 @@ from typing import Any
 
 from tq.app.serialization.library_values import coerce_collection
 from tq.app.serialization.nested_values import replace_children
-from tq.util.credential_headers import MASK, is_credential_header, mask_headers
+from tq.util.credential_headers import MASK, is_credential_header, is_ordinary_data, mask_headers
 
 
-def mask_value(value: Any) -> Any:
+def mask_value(value: Any, name: object = None) -> Any:
     """Return a copy without credentials, or ``value`` itself if it has none. Nested errors are left as they are.
 
-    Raises ``RecursionError`` if the value contains itself.
+    ``name`` is the value's attribute name or key. Raises ``RecursionError`` if the value contains itself.
     """
     if value is None or isinstance(value, (int, float, BaseException)):
         return value
@@ -26,20 +26,29 @@ def mask_value(value: Any) -> Any:
         return value if data == value else data
     if isinstance(value, Mapping):
         entries = dict(value.items())
-        masked = {name: _mask_entry(name, item) for name, item in entries.items()}
+        is_headers = may_be_headers(value, name)
+        masked = {key: _mask_entry(key, item, is_headers=is_headers) for key, item in entries.items()}
         return value if all(map(is_, entries.values(), masked.values())) else masked
     return replace_children(value, _mask_item)
 
 
+def may_be_headers(value: Any, name: object = None) -> bool:
+    """Return whether a mapping's name or special class suggests that its entries are headers."""
+    is_named = isinstance(name, str) and name.lower().endswith("headers")
+    return isinstance(value, Mapping) and (is_named or not isinstance(value, dict))
+
+
 def _mask_item(item: Any) -> Any:
     if type(item) in (list, tuple) and len(item) == 2 and is_credential_header(item[0]):
-        return coerce_collection(item, (item[0], _mask_entry(*item)))
+        return coerce_collection(item, (item[0], _mask_entry(*item, is_headers=True)))
     return mask_value(item)
 
 
-def _mask_entry(name: Any, value: Any) -> Any:
+def _mask_entry(name: Any, value: Any, *, is_headers: bool) -> Any:
     if type(value) not in (str, bytes, list, tuple) or not value or not is_credential_header(name):
-        return mask_value(value)
+        return mask_value(value, name)
     if isinstance(value, (list, tuple)):  # A header can have several values.
-        return coerce_collection(value, (_mask_entry(name, item) for item in value))
+        return coerce_collection(value, (_mask_entry(name, item, is_headers=is_headers) for item in value))
+    if not is_headers and is_ordinary_data(name, value):
+        return mask_value(value)
     return MASK if isinstance(value, str) else MASK.encode()

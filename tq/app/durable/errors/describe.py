@@ -14,6 +14,7 @@
 | ``["str", class path, text, attributes]``                | A string with attributes                                |
 | ``["headers", dict, is a mapping]``                      | All of a message's HTTP headers                         |
 | ``["some headers", dict]``                               | A selection of them                                     |
+| ``["printed", text, node]``                              | A container whose copy would otherwise have other text  |
 | ``["text", str, repr, attributes]``                      | Any other object, which becomes a placeholder           |
 
 The attributes of other objects are deliberately not searched, because they often lead to credentials.
@@ -32,7 +33,7 @@ from tq.app.durable.errors import libraries
 from tq.app.durable.errors.credentials import mask_value
 from tq.app.durable.errors.packed import ERROR_BYTES_MAX, PackedError, args_and_attributes, stored_text
 from tq.app.durable.errors.stand_ins import Headers, MessageHeaders
-from tq.app.durable.serialization import class_path_of, encode
+from tq.app.durable.serialization import class_path_of, decode, encode
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded
 from tq.app.serialization.nested_values import COLLECTIONS
@@ -70,6 +71,7 @@ class _Describer:
         self._message = message
         self._nodes_left = NODES_MAX
         self._chars_left = DETAILS_CHARS_MAX
+        self._changed_texts = 0  # The number of described values whose copies may print differently.
         # By the `id` of each error that is being described, outermost first: whether its arguments are complete. A
         # reader creates an error from its arguments, so only its attributes can refer back to it.
         self._enclosing: dict[int, bool] = {}
@@ -120,14 +122,16 @@ class _Describer:
             return ["some headers", value.values]
         if isinstance(value, Headers) or libraries.is_headers(name, value):
             is_mapping = isinstance(value, Mapping) and not isinstance(value, MessageHeaders)
-            return [
-                "headers",
-                self._describe(mask_value({str.__str__(key): value[key] for key in value}), depth),
-                is_mapping,
-            ]
-        node = self._describe(mask_value(value), depth)
+            entries = mask_value({str.__str__(key): value[key] for key in value}, "headers")
+            node = ["headers", self._describe(entries, depth), is_mapping]
+            return ["printed", stored_text(value), node] if is_mapping else node
+        changed_texts = self._changed_texts
+        masked = mask_value(value, name)
+        node = self._describe(masked, depth)
         if isinstance(node, list) and node[0] == "text":  # The result is the same as from the packed form.
             return stored_text(value) if isinstance(name, int) else ["text", stored_text(value), None, {}]
+        if self._changed_texts > changed_texts and isinstance(masked, (dict, *COLLECTIONS)):
+            return ["printed", stored_text(masked), node]  # An error's text is often part of a later step's key.
         return node
 
     def _describe(self, value: Any, depth: int) -> Any:
@@ -146,13 +150,17 @@ class _Describer:
         if isinstance(value, str) and _has_annotated_string(value):
             return ["str", class_path_of(cls), str.__str__(value), self._describe(mask_value(vars(value)), depth + 1)]
         if _behaves_like(cls, dict):
+            self._changed_texts += cls is not dict
             return ["dict", [[self._describe(each, depth + 1) for each in pair] for pair in value.items()]]
         for base in COLLECTIONS:
             if _behaves_like(cls, base):
+                # The order of a set differs between processes.
+                self._changed_texts += cls is not base or (base in (set, frozenset) and len(value) > 1)
                 items = [self._describe(item, depth + 1) for item in value]
                 return ["named", class_path_of(cls), items] if hasattr(cls, "_make") else [base.__name__, items]
         try:
             content_type, data = encode(self._codec, value)
+            self._changed_texts += repr(decode(self._codec, content_type, data)) != repr(value)
         except (InvalidRequest, TypeError, ValueError):
             return self._describe_text(value)
         return ["value", content_type, b64encode(data).decode()]

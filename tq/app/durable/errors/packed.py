@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
-from tq.app.durable.errors.credentials import mask_value
+from tq.app.durable.errors.credentials import mask_value, may_be_headers
 from tq.app.durable.errors.stand_ins import class_name
 from tq.app.durable.serialization import NotStored, class_path_of, decode, encode, find_class
 from tq.app.durable.validation_errors import dump_validation_error, is_validation_error, load_validation_error
@@ -14,6 +14,7 @@ from tq.app.serialization.custom_codecs import guarded
 from tq.app.serialization.roundtrip import ErrorStandIn
 from tq.errors import RemoteError
 from tq.limits import CBOR_DEPTH_MAX, STEP_LOG_ROW_BYTES_MAX
+from tq.util.credential_headers import mask_headers
 from tq.worker.attempts.outcomes import error_message
 
 _NOT_STORED: Final = "_tq_not_stored"  # A stored attribute that lists the attributes which were stored only as text.
@@ -41,7 +42,8 @@ class PackedError(NamedTuple):
 
 def stored_text(value: Any) -> str:
     """Return the shortened and masked text that is stored instead of a value."""
-    return error_message(value)[:_SHORTENED_VALUE_BYTES_MAX]
+    text = error_message(value)[:_SHORTENED_VALUE_BYTES_MAX]
+    return mask_headers(text, is_headers=True) if may_be_headers(value) else text
 
 
 def pack_error(codec: Codec, error: BaseException) -> PackedError:
@@ -96,7 +98,7 @@ class _ErrorPacker:
         if isinstance(value, (list, tuple)) and value and all(isinstance(item, BaseException) for item in value):
             return [_ERRORS, *map(self.pack, value)] if all(map(self._can_nest, value)) else None
         try:
-            content_type, data = encode(self._codec, mask_value(value))
+            content_type, data = encode(self._codec, mask_value(value, name))
         except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
             return None
         if len(data) > self._value_bytes_max:

@@ -19,6 +19,7 @@ from tq.app.durable.errors.stand_ins import (
     class_name,
     override,
     remote_class,
+    with_text,
 )
 from tq.app.durable.serialization import NotStored, decode, find_class
 from tq.app.serialization.codecs import Codec
@@ -135,6 +136,8 @@ class _Builder:
                 return (Headers if is_mapping else MessageHeaders)(self._build(entries, label))
             case ["some headers", entries]:
                 return SomeHeaders(label, entries)
+            case ["printed", text, container]:
+                return with_text(self._build(container, label), text)
             case ["text", text, shown, attributes]:
                 stored = {name: self._build(item, f"{label}.{name}") for name, item in attributes.items()}
                 return (NotStored if shown is None else NotStoredItem)(label, text, shown, stored)

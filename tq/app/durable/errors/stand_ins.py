@@ -8,6 +8,7 @@ from types import new_class
 from typing import Any, Final
 
 from tq.app.durable.serialization import NotStored
+from tq.app.serialization.nested_values import COLLECTIONS
 from tq.app.serialization.roundtrip import ErrorStandIn
 from tq.errors import RemoteError
 
@@ -67,6 +68,16 @@ class SomeHeaders(NotStored):
         if name not in self:
             raise KeyError(name)
         return self.get(name)
+
+
+def with_text(container: Any, text: str) -> Any:
+    """Return an equal container that prints as ``text``. An instance of the user's class is returned as it is."""
+    cls: Any = type(container)
+    if cls not in (dict, Headers, *COLLECTIONS):
+        return container
+    # Copying and pickling give an ordinary container.
+    members = {"__repr__": lambda _this: text, "__reduce_ex__": lambda this, _protocol: (cls, (cls(this),))}
+    return type(cls.__name__, (cls,), members)(container)
 
 
 @lru_cache(maxsize=CLASSES_MAX)

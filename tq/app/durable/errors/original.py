@@ -1,0 +1,64 @@
+"""Masks credentials in the original error, which a plain task receives on its first run.
+
+A replay raises the masked copy. If the two differed, a step that receives the error's text would run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from tq.app.durable.errors.credentials import mask_value
+from tq.app.durable.errors.libraries import native_fields
+from tq.app.durable.errors.packed import args_and_attributes
+from tq.app.durable.serialization import NotStored
+from tq.util.credential_headers import mask_headers
+from tq.verdicts import parts_of
+
+
+class _MaskedObject:
+    """Prints like an object's stored placeholder, but has the object's attributes."""
+
+    def __init__(self, original: Any, placeholder: NotStored) -> None:
+        self._original = original
+        self._text = str(placeholder)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_original"), name)
+
+    def __repr__(self) -> str:
+        return self._text
+
+
+def mask_original(error: BaseException, restore: Callable[[], BaseException]) -> None:
+    """Replace the arguments and attributes that contain credentials with those of the copy that ``restore`` returns."""
+    copies = cache(lambda: parts_of(restore()))
+    for index, part in enumerate(parts_of(error)):
+        try:
+            if names := _find_masked_members(part):
+                _replace_members(part, copies()[index], names)
+        except Exception:  # noqa: BLE001, S112  # The error's own methods can fail, which must not replace it.
+            continue
+
+
+def _find_masked_members(error: BaseException) -> list[int | str]:
+    """Return the indexes of the arguments and the names of the attributes that masking changes."""
+    attributes = native_fields(error) | args_and_attributes(error)[1]
+    members: list[tuple[int | str, Any]] = [*enumerate(error.args), *attributes.items()]
+    return [name for name, value in members if mask_value(value, name) is not value or _has_credential(str(value))]
+
+
+def _replace_members(error: BaseException, copy: BaseException, names: list[int | str]) -> None:
+    prints_credential = _has_credential(f"{error}\n{error!r}")
+    for name in names:
+        if isinstance(name, int):
+            object.__setattr__(error, "args", (*error.args[:name], copy.args[name], *error.args[name + 1 :]))
+        elif not isinstance(stored := getattr(copy, name), NotStored):
+            object.__setattr__(error, name, stored)
+        elif prints_credential:
+            object.__setattr__(error, name, _MaskedObject(getattr(error, name), stored))
+
+
+def _has_credential(text: str) -> bool:
+    return mask_headers(text) != text
