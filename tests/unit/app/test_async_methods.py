@@ -76,6 +76,7 @@ def test_asend_with_start_starts_one_task_and_drops_repeats():
 
 
 @pytest.mark.roles(app="operator", reason="retries a task")
+@pytest.mark.roles(app="operator", reason="retries a group")
 def test_aretry_failed_repeats_only_the_failed_members_after_the_delay(broker):
     handle = group([fail_once_if_odd.task(2), fail_once_if_odd.task(1)]).submit()
     broker.advance(10)

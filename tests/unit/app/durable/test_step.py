@@ -610,7 +610,7 @@ def test_sync_step_in_an_async_task_is_rejected(loop: Loop) -> None:
 @pytest.mark.parametrize("is_of_test", [False, True])
 def test_step_in_a_django_transaction_is_rejected(monkeypatch: pytest.MonkeyPatch, is_of_test: bool) -> None:
     """The transaction that Django's TestCase opens is allowed."""
-    connection = SimpleNamespace(atomic_blocks=[SimpleNamespace(_from_testcase=is_of_test)])
+    connection = SimpleNamespace(connection=None, atomic_blocks=[SimpleNamespace(_from_testcase=is_of_test)])
     connections = SimpleNamespace(all=lambda initialized_only: [connection])
     _import_django(monkeypatch, connections, is_configured=True)
 
