@@ -18,15 +18,19 @@ class UndoProblem(NamedTuple):
     is_certain: bool = True  # False if the result depends on how the workers are started.
 
 
-def check_undos(loaded: LoadedApp, undos: Iterable[ExportedUndo], declared: Mapping[str, Any]) -> list[UndoProblem]:
+def check_undos(
+    loaded: LoadedApp, undos: Iterable[ExportedUndo], declared: Mapping[tuple[str, str], Any]
+) -> list[UndoProblem]:
     """Return the first problem of each type of compensation.
 
-    ``declared`` has the tasks that the replayed calls name as their ``undo``, by type. They may belong to other apps.
+    ``declared`` has the tasks that the replayed calls name as their ``undo``, by type and queue. They may belong to
+    other apps.
     """
-    tasks = {**({} if loaded.app is None else loaded.app.tasks), **declared}
+    tasks = {**({} if loaded.app is None else loaded.app.tasks), **{task.name: task for task in declared.values()}}
     problems: dict[str, UndoProblem] = {}
     for undo in undos:
-        if undo.type not in problems and (problem := _check_undo(loaded, undo, tasks.get(undo.type))):
+        task = declared.get((undo.type, undo.queue), tasks.get(undo.type))
+        if undo.type not in problems and (problem := _check_undo(loaded, undo, task)):
             problems[undo.type] = problem
     return list(problems.values())
 

@@ -80,6 +80,22 @@ def test_task_in_cleanup_is_checked_only_for_its_compensations() -> None:
         assert_replays(build_app("renamed"), history)
 
 
+def test_each_call_may_choose_the_queue_of_its_compensation() -> None:
+    app = App()
+
+    def call(region: str) -> None: ...
+
+    delete = app.task(name="delete")(call)
+
+    @app.durable_task(name="provision")
+    def provision() -> None:
+        for region in ("eu", "us"):
+            step(name="create", undo=delete.options(queue=region))(call)(region)
+        sleep(100)
+
+    assert_replays(app, export(app))
+
+
 def test_export_without_arguments_still_has_the_type() -> None:
     history = export(build_app(), undo_arguments=False)
     assert [(undo.type, undo.payload) for undo in ExportedHistory.from_json(history).undos or ()] == [("delete", None)]
