@@ -173,7 +173,7 @@ MUTANTS = (
     # ---- replaced data directories -----------------------------------------------------------------
     mutant("a new data directory votes as soon as it is admitted", ("membership/changes.py", '        remaining_voters = [voter for voter in self.voters if voter != name]\n', '        remaining_voters = list(self.voters)\n')),
     mutant("a voter list is written before the previous one commits", ("membership/changes.py", 'if has_queued_change or self.list_index > committed_index or not self.records:', 'if has_queued_change or not self.records:')),
-    mutant("a new data directory is never promoted", ("membership/reconciler.py", '    if rejoining:', '    if rejoining == [leader_id]:')),
+    mutant("a new data directory is never promoted", ("membership/reconciler.py", 'if members.records[id].state is MemberState.VOTER:', 'if False:')),
     mutant("only the admitting leader promotes a data directory", ("node.py", '        if not self.membership.is_stable:\n'
 '            self._reconcile_membership', '        if not self.membership.is_stable and self.journal.term_at(self.membership.list_index) == self.term:\n'
 '            self._reconcile_membership')),
@@ -189,12 +189,12 @@ MUTANTS = (
     mutant("followers receive unsynced entries", ("leader.py", "progress.next_index <= journal.durable_index:\n                first", "progress.next_index <= journal.last_index:\n                first"), ("leader.py", "journal.durable_index + 1 - first", "journal.last_index + 1 - first")),
     mutant("the first expansion of a single node is sent before it is synced", ("node.py", 'allows_unsynced = (\n'
 '            not self.membership.is_only_voter and self.journal.durable_index >= self._first_expansion_index', 'allows_unsynced = (not self.membership.is_only_voter')),
-    mutant("a single node grows to three voters through two", ("membership/reconciler.py", "added = ready[:2] if len(voters) == 1 else ready[:1]", "added = ready[:1]")),
+    mutant("a single node grows to three voters through two", ("membership/reconciler.py", "count = 2 if len(members.voters) == 1 else 1", "count = 1")),
     mutant("a new member votes immediately", ("leader.py", "            and self._now_s - progress.caught_up_s >= self._ready_s\n", "")),
     mutant("a slow member is treated as unavailable", ("leader.py", 'self._now_s - self.progress[peer].last_response_s >= self._ready_s', 'not self._is_active(self.progress[peer])')),
     mutant("a voter is removed although too few others respond", ("node.py", 'if not self._leader.has_active_quorum(change.voters):', 'if not change.voters:')),
     mutant("an unavailable voter is removed last", ("membership/reconciler.py", 'if id != leader_id and is_unavailable(id):', 'if id == leader_id and is_unavailable(id):')),
-    mutant("promotion loses a member's address", ("membership/reconciler.py", 'attrs.evolve(records[id], state=MemberState.VOTER)', 'MemberRecord(records[id].incarnation, records[id].index)')),
+    mutant("promotion loses a member's address", ("membership/reconciler.py", 'attrs.evolve(self.records[id], state=MemberState.VOTER)', 'MemberRecord(self.records[id].incarnation, self.records[id].index)')),
     # ---- rolled-back data directories -------------------------------------------------------------------
     mutant("a rolled-back data directory is accepted", ("membership/rollback_detection.py", '        if is_older or (peer', '        if (peer')),
     mutant("a rolled-back data directory is accepted after many restarts", ("membership/rollback_detection.py", 'or tokens.at(stored.number) not in (None, stored.recent[0])', 'or False')),

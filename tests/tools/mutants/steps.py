@@ -110,7 +110,7 @@ MUTANTS = (
     ),
     _steps(
         "each replay resubmits the awaited tasks",
-        ("app/durable/submits.py", "digest(operation.step_id(), index.to_bytes(4))", "digest(RealRandom().bytes(16))"),
+        ("app/durable/submits.py", "_child_seed(operation), index))", "RealRandom().bytes(16), index))"),
         (
             "app/durable/submits.py",
             "from tq.model import step_record\n",

@@ -222,10 +222,10 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/cancel.py",
-                "    cancel_task(ctx, task, grace_ms)\n    return [int(task.state), None]\n",
+                "    cancel_task(ctx, task, grace_ms)\n    return [",
                 "    if task.state in QUEUED_STATES:\n"
                 "        return [int(State.CANCELLED), None]\n"
-                "    cancel_task(ctx, task, grace_ms)\n    return [int(task.state), None]\n",
+                "    cancel_task(ctx, task, grace_ms)\n    return [",
             ),
         ),
     ),
