@@ -235,7 +235,7 @@ def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: 
         running: ("running on w1", f"tq cancel {running}"),
         cancelled: ("cancelled", "tq retry"),
         client.submit("nobody", queue=queue).id: ("no connected worker", f"tq worker MODULE --queues {queue}"),
-        client.submit("echo", queue=queue, delay=600).id: ("delayed", "starts automatically"),
+        client.submit("echo", delay=600).id: ("delayed", "starts automatically"),
         client.submit("send", queue=f"{queue}-paused").id: ("the provider is down", f"tq queues resume {queue}-paused"),
         client.submit("fail", b"no luck", retry=slow_retry).id: ("will be retried", "attempt 1 failed on w1"),
         client.submit("fail", b"no luck", retry=no_retry).id: ("its only attempt failed", "Failed: no luck"),
