@@ -30,6 +30,9 @@ def _coroutine_frames(awaitable: Any) -> list[FrameType]:
         frame = _first_attribute(awaitable, "cr_frame", "gi_frame", "ag_frame")
         if frame is not None:
             frames.append(frame)
+            # While a coroutine is running, Python 3.11 and 3.12 can return an invalid object for `cr_await`, and crash.
+            if _first_attribute(awaitable, "cr_running", "gi_running"):
+                break
             awaitable = _first_attribute(awaitable, "cr_await", "gi_yieldfrom", "ag_await")
         else:
             # An async generator is awaited through a built-in helper object, which has no attribute for it.
