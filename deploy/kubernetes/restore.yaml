@@ -1,6 +1,6 @@
 # A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 30d90e0c4b5d9884).
+# Generated from deploy/helm/tq by `make manifests` (checksum eaf23733ad21cb57).
 ---
 apiVersion: v1
 kind: Pod
