@@ -32,7 +32,8 @@ CHECKED_MAX: Final = 10_000
 
 def check_child_retry(txn: ReadTxn, leases: LeaseTable, requester: Requester, message: m.RetryTasks) -> None:
     """Raise a ``TqError`` unless the request retries only a failed child of a task whose lease the caller holds."""
-    assert message.parent is not None, "the authorizer requires `operate` for any other retry"
+    if message.parent is None:
+        raise AssertionError("the authorizer requires `operate` for any other retry")
     principal, (parent_id, fence, seed, index) = requester.principal, message.parent
     child_id = derive_child_id(parent_id, seed, index)
     denied = permission_denied(principal, "retrying a task other than a running task's own child", Permission.OPERATE)
