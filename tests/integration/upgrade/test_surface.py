@@ -34,6 +34,7 @@ HARMLESS_CHANGES = {
     "tq config init": {"--name defaults to 'tq'"},
     "tq.contrib.pydantic_ai": {"call_tool", "request", "request_stream"},
 }
+ALWAYS_REQUIRED = {"POST /tasks/{id}/signals/~": {"id"}}  # Earlier OpenAPI documents omit this part of the path.
 RELEASED_BREAKS = {
     "tq worker": {"--drain defaults to '1m'"},
     "tq.contrib.celery.CeleryTask.retry()": {
@@ -79,7 +80,7 @@ def test_public_interface_is_backward_compatible(old: Old, current_surface: tupl
         for location, names in current_surface[1].items()
         if location in offered
         and location not in NOT_CALLED_BY_PROGRAMS
-        and (added := {*names} - {*required.get(location, ())})
+        and (added := {*names} - {*required.get(location, ()), *ALWAYS_REQUIRED.get(location, ())})
     }
     assert newly_required == {}
 
