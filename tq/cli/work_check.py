@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.client.ids import to_text
 from tq.model.declaration_notes import DeclarationNote
 from tq.util.time_format import format_rough_duration
 
@@ -37,6 +36,8 @@ _TEXTS: Final = {
 
 def describe(note: DeclarationNote) -> str | None:
     """Return the text of a note, or None if it is about something else."""
+    from tq.client.ids import to_text  # `tq --help` imports this module, and must not load the client.
+
     if note["kind"] not in _TEXTS:
         return None
     ids, age = list(map(to_text, note.get("ids", ()))), format_rough_duration(note.get("age_ms", 0) / 1000)
