@@ -59,6 +59,7 @@ from tq.errors import (
     PayloadTooLarge,
     PermissionDenied,
     ProtocolError,
+    StaleFence,
     TqError,
     Unsupported,
 )
@@ -89,7 +90,7 @@ LOG_INTERVAL_MS: Final = 60_000
 RUNNING_RELAYS: Final[set[Relay]] = set()
 """The relay threads of this process, which a commit hook can wake."""
 
-TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound)
+TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound, StaleFence)
 """The errors that reject a whole request because of one of its tasks. Other errors are unrelated to the tasks."""
 
 _send = client_method(send)
@@ -553,6 +554,10 @@ class Relay:
                 rows = [attrs.evolve(row, is_first_attempt=False) for row in rows]
             else:
                 self._certainly_unsent = unsent_before_request
+            if isinstance(error, StaleFence) and parent is not None:
+                # A task whose cleanup has started accepts no more children, but it has committed these rows.
+                self._send_request([attrs.evolve(row, type=without_parent(row.type)) for row in rows])
+                return
             if len(rows) == 1:
                 self._reject(rows[0].seq, rows[0].task, rows[0].type, error)
                 return
