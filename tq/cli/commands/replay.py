@@ -114,15 +114,20 @@ def replay(
             reports += _replay_all(loaded, client, with_undos, call_timeout_s, only_undos=True)
     counts = Counter(str(report.status) for report in reports)
     findings = [report for report in reports if report.status != "ok"]
+    notes = [{"id": report.id, "type": report.type, "message": note} for report in reports for note in report.notes]
     if common.output is Format.TABLE:
         for report in findings:
             echo_line(f"{report.id} {report.type} {report.status}: {report.message}")
             for call in report.held_calls:
                 echo_line(f"  held: {call}")
+        for note in notes:
+            echo_line(f"{note['id']} {note['type']} note: {note['message']}")
         summary = ", ".join([f"{status} {count:,}" for status, count in sorted(counts.items())])
         print_message(f"replayed {pluralize(len(reports), 'task')}{': ' if summary else ''}{summary}")
     else:
-        render.print_document({"counts": dict(counts), "tasks": render.to_json(findings)}, common.output)
+        render.print_document(
+            {"counts": dict(counts), "tasks": render.to_json(findings), "notes": notes}, common.output
+        )
     if counts["diverges"] or counts["fails"]:
         raise typer.Exit(EXIT_FAILED)
 

@@ -91,6 +91,8 @@ class _BoundOperation:
         limits = None if self._limits is None else self._limits.bind((ctx, params.messages), {})
         position = run.position(ctx, "model")
         step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=position, limits=limits)
+        if (context := recording_context()) is not None and (replaced := context.ensure_step_log().replaced_steps):
+            replaced.ignore(name)  # Instructions may differ in each attempt, and a request has no idempotency key.
         stored = await step()
         # The step has just left its key in ``PREVIOUS_STEP_KEY``. If this was the run's first request, that key
         # identifies the run from now on, instead of the prompt.

@@ -17,6 +17,7 @@ from tq.worker.attempts.interruptible_wait import InterruptibleWait
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
 from tq.worker.context import Context, is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
+from tq.worker.durable.mistakes import warn_replaced_step
 from tq.worker.durable.writer import Condition
 
 if TYPE_CHECKING:
@@ -161,6 +162,9 @@ def _record_end(context: Context, step_log: StepLog, outcome: AttemptOutcome) ->
     # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
+    if not step_log.is_dry_run:
+        for name, new_name in step_log.find_replaced_steps().items():
+            warn_replaced_step(context, name, new_name)
     if step_log.values is not None and not context.cancelled:
         step_log.record_deferred_values()
     # ``is_stopping`` means that the task is being suspended or paused, so its function did not run to its end.

@@ -19,6 +19,14 @@ def delete(password: str) -> None: ...
 @step(undo=delete)
 def create(password: str) -> None: ...
 
+@step
+def charge(cents: str) -> None:
+    raise TimeoutError
+
+@app.durable_task(name="sell")
+def sell() -> None:
+    charge(os.environ.get("CENTS", "500"))
+
 @app.durable_task(name="provision")
 def provision(fails: bool) -> None:
     create("secret")
@@ -27,7 +35,7 @@ def provision(fails: bool) -> None:
 """
 
 
-def test_renamed_compensation_is_reported_for_waiting_and_dead_tasks(sandbox: Sandbox) -> None:
+def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sandbox) -> None:
     folder, broker = sandbox.folder, sandbox.broker()
     (folder / "hosting.py").write_text(SOURCE)
     broker.start_ready()
@@ -40,14 +48,18 @@ def test_renamed_compensation_is_reported_for_waiting_and_dead_tasks(sandbox: Sa
             for payload in payloads
         ]
         eventually("both tasks have run", lambda: [client.get(id).state for id in ids] == ["waiting", "dead"], worker)
+        sale = client.submit("sell", b"{}", content_type="application/json", retry=Retry(backoff_base=3600, cap=3600))
+        eventually("the charge has failed", lambda: client.get(sale.id).error is not None, worker)
 
-    unchanged = tq("replay", "hosting", "--export", "saved", brokers=broker.address, cwd=folder)
-    assert unchanged.returncode == 0, unchanged
+    noted = tq("replay", "hosting", "--export", "saved", brokers=broker.address, cwd=folder, CENTS="600")
+    assert noted.returncode == 0, noted
+    assert f"{sale.id} sell note: " in noted.stdout
     saved = json.loads((folder / "saved" / f"{ids[0]}.json").read_text())
     assert [(type_, payload) for type_, *_, payload in saved["undos"]] == [("delete", None)]
 
     renamed = tq("replay", "hosting", "--output", "json", brokers=broker.address, cwd=folder, UNDO_NAME="remove")
     assert renamed.returncode == 1, renamed
+    assert json.loads(renamed.stdout)["notes"] == []
     assert [(task["id"], task["status"]) for task in json.loads(renamed.stdout)["tasks"]] == [
         (id, "fails") for id in ids
     ]

@@ -104,6 +104,21 @@ def test_agent_replays_after_a_deploy(harness: Harness, change: str) -> None:
     assert harness.calls == {"model": 2, "pay": 1}
 
 
+def test_retried_request_with_dynamic_instructions_logs_no_warning() -> None:
+    async def respond(_messages: list[Any], _info: Any) -> ModelResponse:
+        if current().attempt == 1:
+            raise ModelHTTPError(503, "scripted")
+        return ModelResponse([TextPart("paid")])
+
+    async def program(_is_deployed: bool) -> Any:
+        agent = Agent(FunctionModel(respond), instructions=f"It is {current().attempt} pm.", capabilities=[Steps()])
+        return (await agent.run("Refund")).output
+
+    with capture_logs() as logs:
+        assert Harness("durable_task").replay(program) == "paid"
+    assert [entry for entry in logs if "step" in entry] == []
+
+
 def test_edited_prompt_needs_one_resolution() -> None:
     harness, prompts = Harness("durable_task"), ["Refund"]
     agent = Agent(harness.model(["pay"], ["pay"], "paid"), tools=[harness.pay], capabilities=[Steps()])

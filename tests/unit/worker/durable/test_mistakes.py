@@ -175,13 +175,14 @@ def test_cleanup_is_logged_only_if_it_is_skipped(cleanup: str, is_cancelled: boo
         ("no cleanup", "completed", 2),
         ("retry after", "completed", 2),
         ("caught", "completed", 1),
+        ("caught later", "completed", 1),
         ("finally", "dead", 1),
         ("task group", "dead", 1),
         ("own snooze", "scheduled", 1),
     ],
 )
 def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, call_count: int) -> None:
-    app, calls = App(runtime="asyncio"), []
+    app, calls, runs = App(runtime="asyncio"), [], itertools.count()
 
     @step(name="resize", retry=Retry())
     async def resize() -> None:
@@ -199,7 +200,7 @@ def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, ca
         except Snooze as error:
             if case == "own snooze":
                 raise Snooze(600) from error
-            if case != "caught":
+            if case != "caught" and not (case == "caught later" and next(runs)):
                 raise
         finally:
             if case != "no cleanup":
@@ -217,7 +218,8 @@ def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, ca
             with pytest.raises(TaskFailed, match="`resize`"):
                 handle.result()
             app.handle(broker.client.run_again(handle.id).id).result(timeout=10)
-    assert [entry["step"] for entry in logs if "step" in entry] == (["resize"] if case == "own snooze" else [])
+    is_reported = case not in ("no cleanup", "retry after", "caught")
+    assert [entry["step"] for entry in logs if "step" in entry] == ["resize"] * is_reported
 
 
 @pytest.mark.parametrize(
