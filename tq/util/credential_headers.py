@@ -25,12 +25,14 @@ _HEADER_VALUE: Final = r"(?:bearer|basic|token) |[\w-]+ [\w.~+/:|-]{16}|(?:[\w-]
 _DATA_ENTRY: Final = rf"""\\?['"](?-i:{"|".join(_WORDS)})\\?['"]: ?\[?\\?['"](?!{_HEADER_VALUE})"""
 # An entry of a dict or of a list of pairs, possibly inside another quoted string.
 _ENTRY: Final = rf"""((?:{_QUOTED_NAME}: ?\[?|(?:[\[(]|[\])], ?)[\[(]{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+"""
+# A word of a sentence, as in "api-key: authentication failed". Generated keys have digits, mix cases or are longer.
+_PROSE_WORD: Final = r"(?-i:[A-Za-z][a-z]{1,17})[.:]*(?![\w.~+/=:|-])"
 _LINES: Final = (
     # A header line, as in a `curl` command.
     r"(authorization: ?)(?:(?:bearer|basic|token) [\w.~+/=:|-]{8,}|(?:[\w-]{1,20} )?[\w.~+/=:|-]{32,})",
     r"(authorization: ?)(?:digest|oauth|aws4-hmac-sha256) \w+=[^\r\n'\\]+",
     r"""(cookie: ?)[\w.-]+=(?:[^\r\n'"\\]|(?<==)"[^"\r\n]*")*""",
-    rf"((?:{_KEY_NAME}|apikey): ?)[\w.~+/=:|-]{{12,}}",
+    rf"((?:{_KEY_NAME}|apikey): ?)(?!{_PROSE_WORD})[\w.~+/=:|-]{{12,}}",
 )
 _NAME_ENDINGS: Final = ("authorization", "cookie", "apikey", "-key", "-token", "-secret", "csrftoken")
 

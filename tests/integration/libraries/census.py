@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import configparser
 import http.server
+import json
 import socket
 import sys
 import threading
@@ -34,6 +35,7 @@ import pytest
 import requests
 import sqlalchemy
 import sqlmodel
+import stripe
 import tenacity
 import werkzeug.exceptions
 import yaml
@@ -57,17 +59,26 @@ TOKEN = "canary0123456789"
 AUTH = {"Authorization": f"Bearer {TOKEN}", "X-Api-Key": TOKEN, "Cookie": f"id={TOKEN}"}
 
 
-class Throttling(http.server.BaseHTTPRequestHandler):
+class Provider(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response_only(429)
         for name, value in [("retry-after", "7"), ("Content-Length", "0"), *[("Set-Cookie", f"id={TOKEN}")] * 2]:
             self.send_header(name, value)
         self.end_headers()
 
+    def do_POST(self) -> None:
+        """Decline a card, as Stripe does."""
+        self.rfile.read(int(self.headers["Content-Length"]))
+        intent = {"object": "payment_intent", "id": "pi_1", "metadata": AUTH, "lines": [{"amount": 500}]}
+        error = {"type": "card_error", "message": "Declined", "decline_code": "lost_card", "payment_intent": intent}
+        self.send_response_only(402)
+        self.end_headers()
+        self.wfile.write(json.dumps({"error": error}).encode())
+
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    with http.server.HTTPServer(("127.0.0.1", 0), Throttling) as server:
+    with http.server.HTTPServer(("127.0.0.1", 0), Provider) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}/"
         server.shutdown()
@@ -116,6 +127,11 @@ def s3_get(url: str) -> None:
         s3.get_object(Bucket="reports", Key="today")
 
 
+def stripe_pay(url: str) -> None:
+    client = stripe.StripeClient(TOKEN, base_addresses={"api": url})
+    client.v1.payment_intents.create({"amount": 500, "currency": "eur"})
+
+
 def query(_url: str) -> None:
     with sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool).connect() as connection:
         connection.exec_driver_sql("select ? from missing", (b"a",))
@@ -155,6 +171,8 @@ ERRORS: dict[str, tuple[Callable[[str], object], type[Exception], Callable[[Any]
     "aiohttp connection": (lambda _: unreachable(aiohttp_get), aiohttp.ClientConnectorError, lambda e: (e.host, e.errno)),
     "urllib connection": (lambda _: unreachable(urllib_get), urllib.error.URLError, lambda e: e.reason.errno),
     "botocore": (s3_get, ClientError, lambda e: (e.response, e.operation_name, type(e).__name__)),
+    "Stripe": (stripe_pay, stripe.CardError, lambda e: (e.error and e.error.decline_code, e.error["type"], e.error.param, hasattr(e.error, "absent"), e.http_status, e.user_message)),
+    "Stripe's nested objects": (stripe_pay, stripe.CardError, lambda e: (e.error.payment_intent.id, [(line.amount, str(line)) for line in e.error.payment_intent.lines])),
     "Django": (lambda _: User(email="x", name="long").clean_fields(), ValidationError, lambda e: e.message_dict),
     "REST framework": (lambda _: Signup(data={}).is_valid(raise_exception=True), serializers.ValidationError, lambda e: e.get_full_details()),
     "SQLAlchemy": (query, sqlalchemy.exc.OperationalError, lambda e: (e.params, e.orig.sqlite_errorname)),

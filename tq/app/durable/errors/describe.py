@@ -11,6 +11,7 @@
 | ``["list", items]``, and likewise for other collections  | A built-in collection                                   |
 | ``["named", class path, items]``                         | A named tuple                                           |
 | ``["dict", pairs]``                                      | A dict                                                  |
+| ``["fields", str, repr, dict]``                          | An object in a Stripe response                          |
 | ``["str", class path, text, attributes]``                | A string with attributes                                |
 | ``["headers", dict, is a mapping]``                      | All of a message's HTTP headers                         |
 | ``["some headers", dict]``                               | A selection of them                                     |
@@ -100,7 +101,9 @@ class _Describer:
         """Describe a member of the outermost error, unless its packed form is exact or is all that can be stored."""
         nodes_left = self._nodes_left
         try:
-            is_changed_by_codec = libraries.is_headers(name, value) or _has_annotated_string(value)
+            is_changed_by_codec = (
+                libraries.is_headers(name, value) or libraries.stripe_fields(value) or _has_annotated_string(value)
+            )
             if name in self._packed.encoded_members and not is_changed_by_codec:
                 return PACKED
             node = self._describe_member(name, value, depth)
@@ -125,6 +128,8 @@ class _Describer:
             entries = mask_value({str.__str__(key): value[key] for key in value}, "headers")
             node = ["headers", self._describe(entries, depth), is_mapping]
             return ["printed", stored_text(value), node] if is_mapping else node
+        if libraries.stripe_fields(value) is not None:  # Masking it first could turn it into a plain dict.
+            return self._describe(value, depth)
         changed_texts = self._changed_texts
         masked = mask_value(value, name)
         node = self._describe(masked, depth)
@@ -149,6 +154,10 @@ class _Describer:
             return stored_text(value)
         if isinstance(value, str) and _has_annotated_string(value):
             return ["str", class_path_of(cls), str.__str__(value), self._describe(mask_value(vars(value)), depth + 1)]
+        if (fields := libraries.stripe_fields(value)) is not None:
+            nested = {name: item for name, item in fields.items() if libraries.stripe_fields(item)}
+            node = self._describe(mask_value(fields) | nested, depth + 1)  # Nested objects are masked in their turn.
+            return ["fields", stored_text(value), stored_text(repr(value)), node]
         if _behaves_like(cls, dict):
             self._changed_texts += cls is not dict
             return ["dict", [[self._describe(each, depth + 1) for each in pair] for pair in value.items()]]

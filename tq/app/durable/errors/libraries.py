@@ -89,6 +89,14 @@ def is_lazy_text(value: Any) -> bool:
     return _is_instance(value, "django.utils.functional", "Promise") and hasattr(type(value), "casefold")
 
 
+def stripe_fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of an object in a Stripe response, or None. Unlike its attributes, they lack the API key."""
+    if not _is_instance(value, "stripe", "StripeObject"):
+        return None
+    # In older versions of the library, these objects are dicts, and `to_dict` is deprecated.
+    return {name: value[name] for name in (value if isinstance(value, dict) else value.to_dict())}
+
+
 def _response_excerpt(response: Any) -> Excerpt | None:
     """Return the status and retry headers of an HTTP response such as those of requests and httpx, or None."""
     status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from tq.app.durable.errors.describe import PACKED
 from tq.app.durable.errors.packed import create_error, find_error_class, unpack_error, unpack_member
 from tq.app.durable.errors.stand_ins import (
+    Fields,
     Headers,
     MessageHeaders,
     NotStoredItem,
@@ -127,6 +128,8 @@ class _Builder:
                 return tuple.__new__(cls, values) if len(getattr(cls, "_fields", ())) == len(values) > 0 else values
             case ["dict", pairs]:
                 return dict(self._build(["tuple", pair], label) for pair in pairs)
+            case ["fields", text, shown, fields]:
+                return Fields(text, shown, self._build(fields, label))
             case ["str", path, text, attributes]:
                 if (cls := find_class(path)) is not None:
                     text = str.__new__(cls, text)

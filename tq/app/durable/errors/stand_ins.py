@@ -7,7 +7,7 @@ from functools import lru_cache
 from types import new_class
 from typing import Any, Final
 
-from tq.app.durable.serialization import NotStored
+from tq.app.durable.serialization import NotStored, NotStoredError
 from tq.app.serialization.nested_values import COLLECTIONS
 from tq.app.serialization.roundtrip import ErrorStandIn
 from tq.errors import RemoteError
@@ -23,6 +23,29 @@ class NotStoredItem(NotStored):
         return other is self or self._reject()
 
     __hash__ = NotStored.__hash__
+
+
+class Fields(dict[str, Any]):
+    """The fields of a response's object, which can be read as items or attributes. It prints like that object."""
+
+    def __init__(self, text: str, shown: str, fields: dict[str, Any]) -> None:
+        super().__init__(fields)
+        self._text = text
+        self._shown = shown
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self:
+            raise NotStoredError(
+                f"`{name}` is not among the fields that were stored with the step's error. If it is a method, call it "
+                "inside the step."
+            )
+        return self[name]
+
+    def __str__(self) -> str:
+        return self._text
+
+    def __repr__(self) -> str:
+        return self._shown
 
 
 class Headers(dict[str, Any]):
