@@ -139,6 +139,9 @@ class Context(AttemptState, OldContextNames):
 
         Pass it to external systems as an idempotency key. In a compensation (an ``undo`` task), it is the ID of the
         step being compensated. Anywhere else outside a step, it is the task's ID.
+
+        A step that a compensation calls has its own ID, so read the original ID in the compensation's function and pass
+        it as an argument. A step that is called inside another step shares the outer step's ID.
         """
         # Inside a step, this is a function that computes the step's ID. Otherwise it is None.
         step = CURRENT_STEP.get()

@@ -244,6 +244,11 @@ def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
             f"`tq resolve {id} use-recorded{call}`",
             f"if {' or '.join(held)} is a new step, run it with `tq resolve {id} run-new{call}`",
         ]
+    if recorded in held:
+        advice.append(
+            "arguments also change if their class loses a field that was set, or if a default such as "
+            "`default_factory=uuid4` is generated on each replay. Create such values in a step"
+        )
     return [
         *advice,
         f"if {recorded} was removed, ignore its record with `tq resolve {id} skip`",

@@ -1,4 +1,4 @@
-"""Deploys that change the identity of a step call."""
+"""The identity of a step call, and deploys that change it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import functools
 import pytest
 
 from tests.unit.app.durable.deployment import Deployment, audit, both_decorators, effects, reference, sell, work
-from tq import step
+from tq import App, Fatal, current, step
 from tq.model.divergence import Action
 from tq.model.step_record import repeated_steps
+from tq.testing import inline
 
 
 @pytest.fixture(autouse=True)
@@ -28,6 +29,36 @@ def test_added_key_pauses_with_a_message_that_names_it() -> None:
     assert "`key`" in divergence.describe()
     task.resolve(Action.USE_RECORDED, divergence)
     assert (task.completes(keyed), effects) == ("charge", ["reserve", "charge"])
+
+
+def test_step_id_is_shared_only_with_nested_steps_and_the_compensation() -> None:
+    app, ids = App(), {}
+
+    @step(name="read", key="same")
+    def read(place: str) -> None:
+        ids[place] = current().step_id
+
+    @app.task(name="refund")
+    def refund() -> None:
+        ids["compensation"] = current().step_id
+        read("step of the compensation")
+
+    @step(name="charge", undo=refund)
+    def charge() -> None:
+        ids["charge"] = current().step_id
+        read("nested step")
+
+    @app.durable_task(name="order", wait_for_cleanup=True)
+    def order() -> None:
+        charge()
+        read("first call")
+        read("second call")
+        raise Fatal("out of stock")
+
+    with inline(app):
+        order.submit()
+    assert ids["charge"] == ids["nested step"] == ids["compensation"] != ids["step of the compensation"]
+    assert ids["first call"] != ids["second call"]
 
 
 @both_decorators

@@ -1,0 +1,104 @@
+"""The deploy guide's table of changes to a class whose instances are passed to steps and child tasks."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+from uuid import UUID, uuid4
+
+import attrs
+import pydantic
+import pytest
+
+from tq import App, JsonCodec, TaskFailed, sleep, step
+from tq.testing import memory_broker
+
+Field = tuple[Any, dict[str, Any]] | None
+CONSTANT: Field = (int, {"default": 0})
+GENERATED: Field = (UUID, {"default_factory": uuid4})
+# Each row has the field before and after the deploy, the values that the caller sets, the effect with a Pydantic model,
+# and the effect with a dataclass or attrs class.
+CHANGES: dict[str, tuple[Field, Field, dict[str, Any], str, str]] = {
+    "add a constant": (None, CONSTANT, {}, "continues", "continues"),
+    "add an empty list": (None, (list[int], {"default_factory": list}), {}, "continues", "continues"),
+    "add a generated field": (None, GENERATED, {}, "pauses", "pauses"),
+    "keep a generated field": (GENERATED, GENERATED, {}, "continues", "continues"),
+    "change a default": (CONSTANT, (int, {"default": 1}), {}, "continues", "continues"),
+    "remove an unset field": (CONSTANT, None, {}, "continues", "fails"),
+    "remove a set field": (CONSTANT, None, {"extra": 1}, "pauses", "fails"),
+    "remove a generated field": (GENERATED, None, {}, "pauses", "fails"),
+}
+each_library = pytest.mark.parametrize("library", ["pydantic", "store_defaults", "dataclass", "attrs"])
+
+
+@each_library
+@pytest.mark.parametrize("change", CHANGES)
+def test_effect_of_a_change(library: str, change: str) -> None:
+    *_, with_model, with_class = CHANGES[change]
+    assert deploy(library, change, "step") == (with_class if library in ("dataclass", "attrs") else with_model)
+
+
+@each_library
+@pytest.mark.parametrize(("callee", "effect"), [("keyed step", "continues"), ("child", "pauses")])
+def test_only_a_key_hides_a_generated_field(library: str, callee: str, effect: str) -> None:
+    assert deploy(library, "add a generated field", callee) == effect
+
+
+def build_class(library: str, field: Field) -> Any:
+    fields = {"number": (int, {}), **({"extra": field} if field else {})}.items()
+    if library == "dataclass":
+        return dataclasses.make_dataclass(
+            "Order", [(name, hint, dataclasses.field(**how)) for name, (hint, how) in fields]
+        )
+    members: dict[str, Any] = {}
+    for name, (hint, how) in fields:
+        if library == "attrs":
+            members[name] = attrs.field(type=hint, **{key.removeprefix("default_"): how[key] for key in how})
+        else:
+            members[name] = (hint, pydantic.Field(**how))
+    return attrs.make_class("Order", members) if library == "attrs" else pydantic.create_model("Order", **members)
+
+
+def build_app(library: str, cls: Any, callee: str, charged: list[int]) -> App:
+    app = App(runtime="asyncio", codec=JsonCodec(store_defaults=library == "store_defaults"))
+
+    async def charge(order: Any) -> None:
+        charged.append(order.number)
+
+    async def sell(order: Any) -> None:
+        await call(order)
+        await sleep(60)
+        await sleep(60)
+
+    charge.__annotations__["order"] = sell.__annotations__["order"] = cls
+    key = (lambda order: order.number) if callee == "keyed step" else None
+    call: Any = app.task(name="charge")(charge).task if callee == "child" else step(name="charge", key=key)(charge)
+    app.durable_task(name="sell")(sell)
+    return app
+
+
+def deploy(library: str, change: str, callee: str) -> str:
+    """Deploy a change while a task is sleeping, resolve any pause, and return how the task reacted to the change."""
+    before, after, values, *_ = CHANGES[change]
+    charged: list[int] = []
+    cls = build_class(library, before)
+    old, new = (build_app(library, each, callee, charged) for each in (cls, build_class(library, after)))
+    with memory_broker() as broker:
+        broker.use(old)
+        broker.use(new)
+        worker = broker.worker(old)
+        handle = old.tasks["sell"].submit(cls(number=7, **values))
+        broker.advance(30)
+        worker.stop()
+        broker.worker(new)
+        broker.advance(42)
+        is_paused = handle.status().reason == "diverged"
+        if is_paused:
+            broker.client.resolve(handle.id, "use-recorded")
+        try:
+            handle.result()
+        except TaskFailed:
+            return "fails"
+        finally:
+            assert charged == [7]
+    return "pauses" if is_paused else "continues"
