@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import logging
 import uuid
 from typing import Any
 
@@ -14,7 +15,8 @@ from tq.contrib.celery_clients import get_backend_options, get_broker_access, pa
 from tq.contrib.celery_transport.beat import to_cron_expression
 from tq.contrib.celery_transport.delivery_queue import Inbox
 from tq.contrib.celery_transport.messages import build_task_spec, decode_message, derive_task_id
-from tq.errors import ConfigError
+from tq.contrib.celery_transport.retry_log import RetryLog
+from tq.errors import BrokerUnavailable, ConfigError, NotLeader, Unauthenticated
 
 ID = "5f0e2c34-8a0e-4e6e-9f7b-2f5f2f1e6a10"
 TAG = "11111111-2222-4333-8444-555555555555"
@@ -128,3 +130,10 @@ def test_only_a_backend_on_the_same_cluster_inherits_the_brokers_access(monkeypa
     conf.result_backend_transport_options = {"api_key": "own"}
     monkeypatch.setenv("TQ_CA_FILE", "other.pem")
     assert get_backend_options(conf, "tqs://a:1") == {"api_key": "own"}
+
+
+def test_outage_does_not_hide_a_rejected_key(caplog: pytest.LogCaptureFixture) -> None:
+    retry_log = RetryLog(logging.getLogger(__name__), "claiming")
+    for error in [BrokerUnavailable("outage"), NotLeader("election"), Unauthenticated("revoked")] * 2:
+        retry_log.record_failure(error)
+    assert [message.split()[-1] for message in caplog.messages] == ["outage", "revoked"]
