@@ -45,6 +45,8 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
             return _suggest_for_pending(facts, workers)
         case "scheduled" if facts.get("ends_before_due"):
             return [Suggestion("`expires_in` and `deadline` include delays, so submit the task with a longer limit")]
+        case "scheduled" if facts.get("celery") and is_argument_error(facts.get("snooze_error", "")):
+            return [Suggestion("start a Celery worker that has this task. Otherwise, the task fails in a few minutes")]
         case "scheduled" if is_argument_error(facts.get("snooze_error", "")):
             advice = (
                 "correct the submitter's arguments. The task fails in a few minutes, unless another worker accepts them"
@@ -71,7 +73,9 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
                 Suggestion("a retry would replay the error, so rerun the task", command("tq run-again {}", facts["id"]))
             ]
         case "dead" if text := _BY_DEAD_REASON.get(facts.get("reason") or ""):
-            return [Suggestion(text)]
+            return [Suggestion(text), *_suggest_for_chord(facts)]
+        case "dead":
+            return _suggest_for_chord(facts)
     return []
 
 
@@ -91,6 +95,22 @@ def suggest_for_cleanup(facts: ExplainFacts) -> list[Suggestion]:
         )
         for id, type_, state in facts.get("unfinished_children", ())
     ]
+
+
+def _suggest_for_chord(facts: ExplainFacts) -> list[Suggestion]:
+    """Return advice for a dead member of a Celery chord, because a retry may not start the body."""
+    celery = facts.get("celery")
+    if celery is None:
+        return []
+    fields = celery if isinstance(celery, dict) else attrs.asdict(celery)
+    if not fields.get("chord") or not fields.get("group"):
+        return []
+    body, _id = fields["chord"]
+    text = (
+        f"if this task's Celery chord has already failed, a retry does not start its body, {body}. Send the chord "
+        "again, or retry its members and then call the body with their results. To list the members"
+    )
+    return [Suggestion(text, command("tq list --payload {}", fields["group"]))]
 
 
 def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:

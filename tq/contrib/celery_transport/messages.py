@@ -29,6 +29,20 @@ RUN_BITS: Final = 16
 """The number of low bits of a task ID that distinguish the runs of one Celery task."""
 CURRENT_CHORD: Final[ContextVar[str | None]] = ContextVar("tq-chord", default=None)
 """The group ID of the chord whose body is being sent, from which the body's delivery tags are derived."""
+DECODING_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
+"""The exceptions with which tq, kombu and Celery fail on a message that has the wrong structure."""
+
+
+class MalformedMessageError(Exception):
+    """A task's payload is not a message that Celery can run."""
+
+    @classmethod
+    def of(cls, cause: BaseException) -> MalformedMessageError:
+        return cls(
+            f"the payload is not a Celery message that this worker can read ({type(cause).__name__}: {cause}). Send "
+            "Celery tasks with `delay()` or `celery call`, and with a serializer in `accept_content`. `tq submit` and "
+            "tq's own API need a task that is defined with `tq.App`, in a queue that no Celery worker serves"
+        )
 
 
 def build_task_spec(
@@ -93,6 +107,8 @@ def decode_message(payload: bytes, id: str | None = None) -> dict[str, Any]:
 
     All runs of a schedule share one stored message, which has no delivery tag (``NO_TAG``), ID or expiry time. Such a
     message gets the tq task ID as its Celery ID, and an expiry that counts from the run's submission.
+
+    Anyone can submit any payload to a queue, so callers must handle ``DECODING_ERRORS``.
     """
     message: dict[str, Any] = loads(payload.decode())
     properties = message["properties"]

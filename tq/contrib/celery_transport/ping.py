@@ -72,7 +72,7 @@ class PingResponder:
         """
         with self._app.connection_for_read() as connection:
             self._node.channel = connection.channel()
-            self._node.listen(callback=self._on_message)
+            self._node.listen(callback=self._on_message).on_decode_error = _report_malformed
             while not self._stopped.is_set():
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=POLL_S)
@@ -87,13 +87,17 @@ class PingResponder:
                 for id in list_revoked_ids(body):
                     self._try_to_terminate(id)
         except (TypeError, ValueError, KeyError, AttributeError) as error:
-            log.warning("tq: ignored a malformed remote control command: %r", error)
+            _report_malformed(message, error)
 
     def _try_to_terminate(self, id: str) -> None:
         try:
             self._terminate(id)
         except TqError as error:
             log.warning("tq: cannot terminate the revoked task %s. Stop it with `tq cancel`: %s", id, error)
+
+
+def _report_malformed(_message: object, error: Exception) -> None:
+    log.warning("tq: ignored a malformed remote control command: %r", error)
 
 
 def _pong(_state: object, **_arguments: object) -> dict[str, str]:

@@ -32,6 +32,20 @@ def unwrap_error(info: ExceptionInfo) -> BaseException:
     return error
 
 
+def check_request(received: request.Request) -> None:
+    """Raise TypeError or ValueError for the malformed fields that Celery reads only after it has accepted a task.
+
+    An invalid time limit would then stop the worker, and invalid keyword arguments would count as a success.
+    """
+    hard, soft = received.time_limits
+    try:
+        float(hard or 0), float(soft or 0)
+    except (TypeError, ValueError):
+        raise ValueError(f"the time limits must be numbers of seconds, but are {hard!r} and {soft!r}") from None
+    if not hasattr(received.kwargs, "items"):
+        raise TypeError("the keyword arguments are not a mapping")
+
+
 class Request(request.Request):
     """A Celery request that records a task's progress on its *delivery*, from which tq reports the task's outcome."""
 
@@ -39,9 +53,15 @@ class Request(request.Request):
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         """Create the request. ``_delivery`` is tq's record of the task, or None if another broker sent it."""
-        super().__init__(message, *args, **kwargs)
         self._delivery: Delivery | None = getattr(message, "delivery", None)
+        try:
+            super().__init__(message, *args, **kwargs)
+        except exceptions.InvalidTaskError as error:
+            if self._delivery is not None:
+                message.record_decoding_error(error)
+            raise
         if self._delivery is not None:
+            check_request(self)
             # Register the request under its tq task ID, so that a cancellation in tq can find and terminate it.
             ACTIVE_REQUESTS[self._delivery.grant.id] = self
             # Celery subclasses this class with an ``on_success`` that does not call the inherited method. An override

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import uuid
 from collections import Counter
@@ -38,7 +39,13 @@ from tq.contrib.celery_clients import get_backend_options, get_client, redact_ur
 from tq.contrib.celery_transport import outbox_chords
 from tq.contrib.celery_transport.consumer import WORKER_LOST_ERROR
 from tq.contrib.celery_transport.endings import ENDING_KEY
-from tq.contrib.celery_transport.messages import CURRENT_CHORD, RUN_BITS, decode_message, derive_task_id
+from tq.contrib.celery_transport.messages import (
+    CURRENT_CHORD,
+    DECODING_ERRORS,
+    RUN_BITS,
+    decode_message,
+    derive_task_id,
+)
 from tq.contrib.celery_transport.parent_checks import batch_parent_checks
 from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, PayloadTooLarge
@@ -68,6 +75,8 @@ CALL_KEY: Final = "tq_call"
 """The key in a chord's body that holds the group ID's suffix for the second and later calls."""
 PAYLOAD_AND_HISTORY: Final = 5
 """The ``parts`` flags that select a task's payload, and its history with the last error."""
+
+log = logging.getLogger("tq.contrib.under_celery.results")
 
 
 class Results(KeyValueStoreBackend):
@@ -271,6 +280,15 @@ class Results(KeyValueStoreBackend):
             self._store_chord_only_result(key + CHORD_ONLY_SUFFIX, member, member_request, state, result)
         # The counter returns this member's position among the finished members. A member that runs again keeps it.
         (self._local.chord_position,) = self.client.update_key_values([("count", key, member, self._chord_ttl_s)])
+        # The position is 0 after the chord has ended. Its errbacks may have run, so its body must not run as well.
+        if not self._local.chord_position and state == states.SUCCESS:
+            log.warning(
+                "tq: task %s has succeeded after its chord %s had ended, so it does not start the body %s. If the "
+                "chord has failed, send it again, or call the body with the members' results",
+                request.id,
+                request.group,
+                request.chord.get("task"),
+            )
         size, added, chord_only_count = self.mget(
             [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + CHORD_ONLY_SUFFIX]
         )
@@ -645,7 +663,7 @@ def _is_ignored(task: TaskInfo) -> bool:
     """Return whether the task was sent with ``ignore_result``."""
     try:
         return bool(decode_message(task.payload or b"", task.id)["headers"].get("ignore_result"))
-    except (AttributeError, LookupError, TypeError, ValueError):  # The payload is not a Celery message.
+    except DECODING_ERRORS:  # The payload is not a Celery message.
         return False
 
 

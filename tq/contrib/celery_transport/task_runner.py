@@ -32,8 +32,8 @@ from tq.contrib.celery_transport.consumer import RETRY_S, list_notice_types
 from tq.contrib.celery_transport.continuations import exempt_continuations
 from tq.contrib.celery_transport.endings import Ending, read_notice, record_ending
 from tq.contrib.celery_transport.main_process import MainProcess, WorkerLifecycle
-from tq.contrib.celery_transport.messages import decode_message, load_message
-from tq.contrib.celery_transport.request import unwrap_error
+from tq.contrib.celery_transport.messages import DECODING_ERRORS, MalformedMessageError, decode_message, load_message
+from tq.contrib.celery_transport.request import check_request, unwrap_error
 from tq.contrib.celery_transport.revoke import terminate_running
 from tq.contrib.celery_transport.time_limits import TimeLimits
 from tq.contrib.celery_transport.worker_hooks import is_revocation
@@ -157,9 +157,12 @@ class LostTaskReporter(Observer):
         """
         # A task's process logs an exceeded time limit itself, before it exits.
         if self._tasks.fork_server is not None and failure.type != HARD_LIMIT and failure.context.queue != NOTICE_QUEUE:
-            headers = decode_message(failure.payload, failure.context.id)["headers"]
-            text = f"{failure.context.type}[{headers.get('id')}]: {failure.message}"
-            self._tasks.fork_server.report_lost(text, scheduled_runs.find_monitor(headers))
+            try:
+                headers = decode_message(failure.payload, failure.context.id)["headers"]
+                id, monitor = headers.get("id"), scheduled_runs.find_monitor(headers)
+            except DECODING_ERRORS:
+                id, monitor = failure.context.id, None
+            self._tasks.fork_server.report_lost(f"{failure.context.type}[{id}]: {failure.message}", monitor)
 
 
 def get_node_name() -> str:
@@ -178,9 +181,12 @@ def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: by
     try:
         message = load_message(app, payload, context.id)
         request = Request(message, app=app, task=task, hostname=get_node_name())
+        check_request(request)
     except Exception as invalid:
         # Log the error as Celery's own worker does, because error trackers such as Sentry pick it up from the log.
         log.critical("cannot decode the message of task %s[%s]: %r", name, context.id, invalid, exc_info=True)
+        if isinstance(invalid, DECODING_ERRORS):
+            raise MalformedMessageError.of(invalid) from invalid
         raise
     if request.revoked():  # Celery reports a task as revoked if its `expires` time has passed.
         return

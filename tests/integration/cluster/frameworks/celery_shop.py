@@ -78,6 +78,12 @@ def reject(marker):
 
 
 @app.task
+def read(path):
+    with open(path) as file:
+        return int(file.read())
+
+
+@app.task
 def total(numbers):
     return sum(numbers)
 

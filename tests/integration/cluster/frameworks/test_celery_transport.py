@@ -18,11 +18,25 @@ from celery.canvas import Signature
 from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.result import AsyncResult, GroupResult
 
+from tests.integration.cluster.frameworks.celery_malformed import MALFORMED, NOT_MESSAGES, TASK, UNREADABLE, build
 from tests.integration.cluster.frameworks.celery_workers import start_worker
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, Sandbox, eventually, start_all
-from tq import Client
+from tests.integration.cluster.processes import (
+    ROOT,
+    SHORT_LEASES,
+    TQ_COMMAND,
+    Broker,
+    Process,
+    Sandbox,
+    eventually,
+    start_all,
+)
+from tq import App, Client, sleep, step
 from tq.auth import api_keys
+from tq.contrib.celery_transport.consumer import EMPTY_QUEUE
+from tq.model.notices import NOTICE_QUEUE, notice_type
 from tq.system import RealRandom
+from tq.testing import memory_broker
+from tq.web.ui.suggestions import suggest_actions
 
 MODULE = "tests.integration.cluster.frameworks.celery_shop"
 
@@ -68,6 +82,92 @@ def test_failure_is_a_dead_letter(app: Celery, worker: Process, client: Client) 
     assert task.state == "dead"
     assert task.error is not None
     assert task.error[:2] == ("ValueError", "broken")
+
+
+@pytest.mark.parametrize("case", MALFORMED)
+def test_malformed_message_fails_only_its_task(worker: Process, client: Client, case: str) -> None:
+    id = client.submit(TASK, MALFORMED[case], queue="celery").id
+    eventually("the task is dead", lambda: client.get(id).state == "dead", worker)
+    client.retry(id)
+    task = client.wait(id, timeout=30)
+    assert (task.state, task.crashes) == ("dead", 0)
+    if case in NOT_MESSAGES | UNREADABLE:
+        assert "`celery call`" in str(task.error)
+    assert client.wait(client.submit(TASK, build(), queue="celery").id, timeout=30).state == "completed"
+
+
+def test_worker_survives_malformed_broadcasts_and_notices(app: Celery, worker: Process, client: Client) -> None:
+    notice = client.submit(notice_type("celery"), b'{"n":1}', queue=NOTICE_QUEUE).id
+    eventually("the notice has failed", lambda: bool(client.get(notice).history), worker)
+    client.cancel(notice)
+    client.publish([("celery.pidbox", "", payload) for payload in MALFORMED.values()])
+    # Celery subscribes again after an invalid command, and can miss a ping meanwhile.
+    eventually("the worker responds", lambda: bool(app.control.ping(["celery@here"])), worker)
+
+
+def test_polling_and_results_skip_malformed_messages(app: Celery, client: Client, queue: str) -> None:
+    ids = [client.submit("message", payload, queue=queue).id for payload in NOT_MESSAGES.values()]
+    client.cancel_many(ids)
+    assert {app.AsyncResult(id).state for id in ids} == {"REVOKED"}
+    client.retry_many(ids)
+    client.submit("message", build(body="7"), queue=queue)
+    with app.connection_for_read() as connection:
+        assert connection.default_channel.basic_get(queue, no_ack=True).payload == 7
+        assert connection.default_channel.basic_get(queue) is None
+    assert set(client.states(ids)) == {"dead"}
+
+
+def test_replay_warns_once_about_a_call_outside_a_step(
+    app: Celery, client: Client, queue: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    native = App()
+
+    @step(name="send")
+    def send() -> None:
+        app.send_task("in-step", queue=queue)
+
+    @native.durable_task(name="remind")
+    def remind() -> None:
+        app.send_task("repeated", queue=queue)
+        send()
+        sleep(3600)
+        sleep(3600)
+        app.send_task("last", queue=queue)
+
+    app.send_task("outside", queue=queue)
+    with memory_broker() as broker:
+        broker.run(native)
+        remind.submit()
+        broker.advance(3 * 3600)
+    assert sorted(task.type for task in client.list(queue=queue).tasks) == [
+        "in-step",
+        "last",
+        "outside",
+        *["repeated"] * 3,
+    ]
+    assert [record.args for record in caplog.records if "inside a step" in record.getMessage()] == [("repeated",)]
+
+
+def test_retry_in_a_failed_chord_is_reported(
+    app: Celery, worker: Process, client: Client, shared_broker: Broker, tmp_path: Path
+) -> None:
+    file, body = tmp_path / "number", app.signature(f"{MODULE}.total")
+    result = chord([app.signature(f"{MODULE}.read", (str(file),)), app.signature(TASK, (1, 2))], app=app)(body.clone())
+    ids = [member.id for member in result.parent.results]
+    with pytest.raises(ChordError):
+        app.AsyncResult(result.id).get(timeout=30)
+    assert client.wait(ids[0], timeout=30).state == "dead"
+    listing = f"tq list --payload {result.parent.id}"
+    assert listing in [advice.command for advice in suggest_actions(client.explain(ids[0]).facts, [])]
+    assert listing in subprocess.check_output(
+        [*TQ_COMMAND, "explain", ids[0], "--brokers", shared_broker.address], text=True
+    )
+    file.write_text("4")
+    client.retry(ids[0])
+    assert client.wait(ids[0], timeout=30).state == "completed"
+    assert f"{ids[0]} has succeeded after its chord" in worker.log.read_text()
+    assert client.states([result.id]) == [None]
+    assert body.delay([app.AsyncResult(id).get(timeout=30) for id in ids]).get(timeout=30) == 7
 
 
 def test_retries_have_ids_with_a_common_prefix(app: Celery, worker: Process, client: Client) -> None:
@@ -176,7 +276,9 @@ def test_celery_tasks_run_on_the_tq_worker(
 ) -> None:
     url = {"BROKER_URL": f"tq://{shared_broker.address}"}
     queue = "without"
-    sandbox.worker(shared_broker, MODULE, "--celery", "--queues", queue, path=[ROOT], environ=url).start()
+    sandbox.worker(
+        shared_broker, MODULE, "--celery", "--queues", queue, "--name", "native@here", path=[ROOT], environ=url
+    ).start()
     parts = [app.signature(f"{MODULE}.add", (n, n), queue=queue) for n in range(3)]
     body = app.signature(f"{MODULE}.total", queue=queue)
     assert chord(parts, app=app)(body).get(timeout=60) == 6
@@ -185,6 +287,12 @@ def test_celery_tasks_run_on_the_tq_worker(
     with pytest.raises(ValueError, match="broken"):
         failed.get(timeout=30)
     assert client.wait(failed.id, timeout=30).state == "dead"
+    for case, payload in MALFORMED.items():
+        task = client.wait(client.submit(TASK, payload, queue=queue).id, timeout=30)
+        assert (task.state, task.crashes) == ("dead", 0), case
+        assert case not in NOT_MESSAGES or "`celery call`" in str(task.error), case
+    client.publish([("celery.pidbox", "", payload) for payload in MALFORMED.values()])
+    assert app.control.ping(["native@here"], timeout=30)
     soft = app.send_task(f"{MODULE}.hang", queue=queue, soft_time_limit=0.1)
     with pytest.raises(SoftTimeLimitExceeded):
         soft.get(timeout=30)
@@ -211,6 +319,9 @@ def test_api_keys_in_the_broker_url(sandbox: Sandbox, tmp_path: Path) -> None:
     broker.start_ready()
     with Client(broker.address, api_key=admin) as admin_client:
         keys = [admin_client.create_key(role, role=role).key for role in ("worker", "app")]
+        restricted = admin_client.create_key("restricted", "worker", queues=["celery*"]).key
+    with Client(broker.address, api_key=restricted) as client, client.register_worker(["a"], ["celery"]) as session:
+        assert session.claim(queues=[EMPTY_QUEUE]) == [], "`add_consumer` interrupts a poll with this claim"
     urls = [f"tq://:{key}@{broker.address}" for key in keys]
     worker = make_worker(sandbox, broker, "-c", "1", "-P", "threads")
     worker.environ["BROKER_URL"] = urls[0]
