@@ -26,13 +26,13 @@ from tq.client.clock import SteadyClock
 from tq.client.operations.schedules import CronInfo, CronSpec
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
-from tq.contrib.celery_transport import scheduled_runs
+from tq.contrib.celery_transport import marks, scheduled_runs
 from tq.contrib.celery_transport.batch import Batch
 from tq.contrib.celery_transport.beat_ownership import choose_owner, find_owner, may_belong_to, name_app, with_owner
 from tq.contrib.celery_transport.messages import NO_TAG, build_task_spec
 from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.contrib.celery_transport.transport import Channel, Transport
-from tq.errors import InvalidRequest, NotFound, TqError
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.cron import get_timetable
 
 PER_RUN_OPTIONS: Final = {"eta", "countdown"}
@@ -40,7 +40,12 @@ PER_RUN_OPTIONS: Final = {"eta", "countdown"}
 ORIGIN: Final = "beat@tq"
 """The ``origin`` header of all runs. The cluster sends them, whichever beat process registered the entry."""
 CLUSTER_CHECK_S: Final = 5.0
-"""How often beat checks whether the cluster was restored from a backup, which may lack its entries."""
+"""How often beat marks its entries as in use, and checks whether the cluster may have lost them."""
+CLOSE_TIMEOUT_S: Final = 1.0
+HIDDEN_SCHEDULE_HINT: Final = (
+    ". If another API key has registered this entry before, it now runs twice. In that case, remove the schedule with "
+    "`tq cron remove NAME`"
+)
 STATIC_SCHEDULERS: Final = frozenset({"tq", "celery.beat:PersistentScheduler"})
 """The schedulers that read only the entries in the settings."""
 EXTERNAL_SCHEDULERS: Final = {
@@ -81,6 +86,8 @@ class Scheduler(beat.Scheduler):
         self._registered: dict[str, CronSpec] = {}
         self._cluster_id: str | None = None  # The cluster that has the registered entries.
         self._owner = ""
+        self._lapsed: set[str] = set()  # The entries that another beat may have removed.
+        self._postponed: list[str] = []  # The obsolete schedules that another running beat still has.
         self._clock = SteadyClock()
         self._next_check_s = 0.0
         self._check_log = RetryLog(log, "checking that the cluster has beat's entries")
@@ -105,8 +112,12 @@ class Scheduler(beat.Scheduler):
                     self._call_with_retry(partial(self._register, transport.tq, spec, existing.get(name)))
             # One invalid entry must not stop the others.
             except (TqError, beat.SchedulingError, *INVALID_ENTRY_ERRORS) as error:
+                hint = HIDDEN_SCHEDULE_HINT if isinstance(error, PermissionDenied | Conflict) else ""
                 log.warning(
-                    "beat: cannot move entry %s to the tq cluster, so this beat process will run it: %s", name, error
+                    "beat: cannot move entry %s to the tq cluster, so this beat process will run it: %s%s",
+                    name,
+                    error,
+                    hint,
                 )
                 continue
             if spec is not None:
@@ -114,6 +125,7 @@ class Scheduler(beat.Scheduler):
                 # The cluster runs the entry now, so this process must not run it too.
                 del self.schedule[name]
         self._call_with_retry(partial(self._remove_obsolete, transport.tq, existing))
+        self._check_cluster()
         self._warn_about_unsupported()
         log.info(
             "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
@@ -124,14 +136,44 @@ class Scheduler(beat.Scheduler):
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Send a due entry as Celery does, and return the seconds until the next call."""
         if self._cluster_id is not None and self._clock.monotonic_s() >= self._next_check_s:
-            try:
-                self._follow_restore(self.connection.transport.tq)
-            except TqError as error:
-                self._check_log.record_failure(error)
-            else:
-                self._check_log.record_success()
-            self._next_check_s = self._clock.monotonic_s() + CLUSTER_CHECK_S
+            self._check_cluster()
         return min(float(super().tick(*args, **kwargs) or 0), CLUSTER_CHECK_S)
+
+    def close(self) -> None:
+        """Remove the entries' marks, so that the next version of this beat need not wait until they expire."""
+        names, self._registered = list(self._registered), {}
+        if names:
+            try:
+                # Celery calls this in a signal handler, which may have interrupted a call of the shared client.
+                with self.connection.transport.create_client() as client:
+                    marks.IN_USE.discard(client, names, CLOSE_TIMEOUT_S)
+            except TqError as error:
+                log.info("beat: cannot report its shutdown, so its entries briefly remain in use: %s", error)
+        super().close()
+
+    def _check_cluster(self) -> None:
+        client = self.connection.transport.tq
+        try:
+            self._follow_restore(client)
+            self._renew_marks(client)
+            if not all(marks.IN_USE.contains(client, name) for name in self._postponed):
+                self._remove_obsolete(
+                    client, {cron.name: cron for cron in client.crons() if cron.name in self._postponed}
+                )
+        except TqError as error:
+            self._check_log.record_failure(error)
+        else:
+            self._check_log.record_success()
+        self._next_check_s = self._clock.monotonic_s() + CLUSTER_CHECK_S
+
+    def _renew_marks(self, client: Client) -> None:
+        """Mark the entries as in use, and register those again that were removed while they had no mark."""
+        self._lapsed.update(marks.IN_USE.add(client, list(self._registered)))
+        if self._lapsed:
+            for name in self._lapsed - {cron.name for cron in client.crons()}:
+                log.warning("beat: the schedule %s was removed, so beat is registering it again", name)
+                self._register_again(client, self._registered[name], None)
+            self._lapsed.clear()
 
     def _follow_restore(self, client: Client) -> None:
         """Register the entries again if the client has switched to another cluster, as it does after a restore."""
@@ -140,15 +182,18 @@ class Scheduler(beat.Scheduler):
             return
         existing = {cron.name: cron for cron in client.crons()}
         for name, spec in self._registered.items():
-            try:
-                self._register(client, spec, existing.get(name))
-            except TqError as error:
-                if error.retryable:
-                    raise
-                log.error("beat: entry %s will not run until beat restarts, because it was rejected: %s", name, error)
+            self._register_again(client, spec, existing.get(name))
         self._remove_obsolete(client, existing)
         self._cluster_id = cluster_id
         log.warning("beat: the tq cluster was restored or replaced, so beat has registered its entries again")
+
+    def _register_again(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
+        try:
+            self._register(client, spec, previous)
+        except TqError as error:
+            if error.retryable:
+                raise
+            log.error("beat: entry %s will not run until beat restarts, because it was rejected: %s", spec.name, error)
 
     def _register(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
         # Do not overwrite someone else's schedule for a different task.
@@ -156,26 +201,47 @@ class Scheduler(beat.Scheduler):
             raise InvalidRequest(
                 f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
             )
-        client.set_cron_spec(attrs.evolve(spec, task=with_owner(spec.task, self._owner)), by=name_app(self.app))
+        try:
+            client.set_cron_spec(attrs.evolve(spec, task=with_owner(spec.task, self._owner)), by=name_app(self.app))
+        except PermissionDenied as error:
+            if previous is None or previous.type != spec.task.type or not may_belong_to(previous, self.app):
+                raise
+            # If this process took over the entry, it would run twice.
+            log.error(
+                "beat: cannot update entry %s, so the tq cluster keeps running it unchanged: %s", spec.name, error
+            )
 
     def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:
         """Remove this beat's schedules that are no longer configured, and report those that may be another beat's."""
-        leftovers = []
+        leftovers, postponed = [], []
         for cron in existing.values():
-            if cron.name in self._registered:
+            if cron.name in self._registered or not may_belong_to(cron, self.app):
                 continue
-            if find_owner(cron) == self._owner:
-                with suppress(NotFound):  # Another beat process has just removed it.
-                    client.remove_cron(cron.name, by=name_app(self.app))
-                    log.warning("beat: removed the schedule %s, which this beat no longer registers", cron.name)
-            elif may_belong_to(cron, self.app):
+            is_own = find_owner(cron) == self._owner
+            if is_own and marks.IN_USE.contains(client, cron.name):
+                log.info("beat: the schedule %s remains for as long as another running beat has it", cron.name)
+                postponed.append(cron.name)
+            elif is_own:
+                self._remove(client, cron.name)
+            else:
                 leftovers.append(f"{cron.name} ({cron.type})")
+        self._postponed = postponed
         if leftovers:
             log.warning(
                 "beat: these schedules keep running, although they are not this beat's current entries: %s. They may "
                 "belong to another beat process. If they do not, remove each with `tq cron remove NAME`",
                 ", ".join(leftovers),
             )
+
+    def _remove(self, client: Client, name: str) -> None:
+        try:
+            with suppress(NotFound):  # Another beat process has just removed it.
+                client.remove_cron(name, by=name_app(self.app))
+                log.warning("beat: removed the schedule %s, which this beat no longer registers", name)
+        except PermissionDenied as error:
+            log.error("beat: cannot remove the obsolete schedule %s, so it keeps running: %s", name, error)
+        else:
+            marks.IN_USE.discard(client, [name])  # A beat that has marked it in the meantime must notice the removal.
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
         """Merge the configured schedule entries as Celery does, but log and skip invalid ones."""

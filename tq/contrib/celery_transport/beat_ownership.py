@@ -3,6 +3,10 @@
 The owner is a header of the schedule's task. The schedule's ``by`` field cannot identify it, because the broker stores
 the name of the API key there, and several apps can share a key. An app's name is not enough either, because its beat
 processes can have different entries.
+
+Two beats that share an entry look like two versions of one beat, and get the same owner. Each running beat therefore
+marks its entries (``marks.IN_USE``), and no beat removes a marked schedule. A mark can lapse, for example in an outage.
+Its beat notices that at the next renewal, and registers the entry again if it was removed.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from celery import Celery
 
 from tq.client.operations.schedules import CronInfo
 from tq.client.specs import TaskSpec
-from tq.contrib.celery_transport.messages import NO_TAG
+from tq.contrib.celery_transport.messages import DECODING_ERRORS, NO_TAG
 
 OWNER_HEADER: Final = "celery-beat-owner"
 _OWNER_PREFIX: Final = "celery beat of "  # Stored schedules contain this text.
@@ -32,13 +36,13 @@ def name_app(app: Celery) -> str:
 def choose_owner(app: Celery, key_name: str, entries: Iterable[str], existing: Mapping[str, CronInfo]) -> str:
     """Return the owner under which a beat registers ``entries``, and whose other schedules it removes.
 
-    A beat keeps the owner that its entries already have. If they are all new, its API key identifies it. If their owner
-    is unknown or ambiguous, it becomes a new owner, so that it removes nothing.
+    A beat keeps the owner that its entries already have. If that owner is missing or ambiguous, it becomes a new owner,
+    so that it removes nothing. Without an API key, new entries belong to the whole app, as they did before 0.8.0.
     """
     names = sorted(set(map(str, entries)) - {_BUILT_IN_ENTRY})
     owners = {find_owner(existing[name]) for name in names if name in existing and may_belong_to(existing[name], app)}
-    if not owners:
-        return f"{name_app(app)}{_SEPARATOR}key {key_name}" if key_name else name_app(app)
+    if not owners and not key_name:
+        return name_app(app)
     if len(owners) == 1 and (owner := owners.pop()) is not None:
         return owner
     return f"{name_app(app)}{_SEPARATOR}entries {blake2b(json.dumps(names).encode(), digest_size=8).hexdigest()}"
@@ -59,5 +63,5 @@ def may_belong_to(cron: CronInfo, app: Celery) -> bool:
         return (owner + _SEPARATOR).startswith(name_app(app) + _SEPARATOR)
     try:
         return bool(json.loads(cron.task.payload)["properties"]["delivery_tag"] == NO_TAG)
-    except (ValueError, LookupError, TypeError):  # The payload is not a Celery message.
+    except DECODING_ERRORS:  # The payload is not a Celery message.
         return False

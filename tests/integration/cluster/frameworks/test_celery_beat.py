@@ -21,11 +21,24 @@ def admin(node):
         yield client
 
 
-def start_beat(node, key, entries, name="shop"):
+def run_beat(node, key, entries, name="shop"):
     app = Celery(name, broker=f"tq://:{key}@{node.address}" if key else f"tq://{node.address}", set_as_current=False)
     app.conf.result_expires = None  # Celery would add an entry that deletes expired results.
     app.conf.beat_schedule = {entry: {"task": task, "schedule": 3600} for entry, task in entries.items()}
     return beat.Scheduler(app)
+
+
+def start_beat(*arguments, **options):
+    """Start a beat, and stop it when it has registered its entries."""
+    scheduler = run_beat(*arguments, **options)
+    scheduler.close()
+    return scheduler
+
+
+def tick(*schedulers):
+    for scheduler in schedulers:
+        scheduler._next_check_s = 0
+        assert scheduler.tick() <= beat.CLUSTER_CHECK_S
 
 
 def list_schedules(client):
@@ -46,7 +59,7 @@ def test_deploy_replaces_only_the_apps_own_entries(node, admin, caplog):
     start_beat(node, None, {})
     start_beat(node, first, {"deleted": "a", "renamed": "b", "changed": "c", "adopted": "g"})
     start_beat(node, first, {"other-app": "d"}, name="blog")
-    admin.set_cron("manual", "@daily", "e")
+    admin.set_cron("manual", "@daily", "e", b"[" * 50_000)
     caplog.clear()
     entries = {"new-name": "b", "changed": "x", "adopted": "g"}
     kept = {"other-app": "d", "manual": "e", "leftover": "f"}
@@ -58,17 +71,41 @@ def test_deploy_replaces_only_the_apps_own_entries(node, admin, caplog):
     assert [name for name in entries | kept if name in warning] == ["leftover"]
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True], ids=["new with two keys", "upgraded with one key"])
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["new", "upgraded"])
 def test_beats_of_one_app_keep_each_others_entries(node, admin, is_upgraded):
-    first = admin.create_key("first", "operator").key
-    second = first if is_upgraded else admin.create_key("second", "operator").key
+    key = admin.create_key("beat", "operator").key
     common = {"celery.backend_cleanup": "cleanup"}
     for start in (start_earlier_release if is_upgraded else start_beat, start_beat, start_beat):
-        start(node, first, {"eu": "a", "deleted": "b", **common})
-        start(node, second, {"us": "a", **common})
+        start(node, key, {"eu": "a", "deleted": "b", **common})
+        start(node, key, {"us": "a", **common})
         assert list_schedules(admin).keys() == {"eu", "deleted", "us", *common}
-    start_beat(node, first, {"eu": "a", **common})
+    start_beat(node, key, {"eu": "a", **common})
     assert list_schedules(admin).keys() == {"eu", "us", *common}
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_entry_remains_for_as_long_as_a_running_beat_has_it(node, admin, has_key):
+    key = admin.create_key("beat", "operator").key if has_key else None
+    first, replica, second = (run_beat(node, key, {name: "a", "shared": "b"}) for name in ("eu", "eu", "us"))
+    tick(second)
+    assert list_schedules(admin).keys() == {"eu", "us", "shared"}
+    replica.close()  # This also removes the marks of `first`.
+    tick(second, first, second)
+    assert list_schedules(admin).keys() == {"eu", "us", "shared"}
+    successor = run_beat(node, key, {"shared": "b"})
+    first.close()
+    tick(successor)
+    assert list_schedules(admin).keys() == {"us", "shared"}
+
+
+def test_narrowed_key_does_not_silently_run_entries_twice(node, admin, caplog):
+    start_beat(node, admin.create_key("wide", "operator").key, {"kept": "a", "deleted": "b"})
+    reader = admin.create_key("reader", "app,viewer").key
+    assert start_beat(node, reader, {"kept": "a", "new": "c"}).schedule.keys() == {"new"}
+    assert "cannot remove the obsolete schedule deleted" in caplog.text
+    caplog.clear()
+    start_beat(node, admin.create_key("blind", "app,scheduler", queues=["celery*"]).key, {"kept": "a"})
+    assert "it now runs twice" in caplog.text
 
 
 def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
@@ -78,19 +115,17 @@ def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
         assert process.wait(120) == 0, process.tail()
 
     def has_registered():
-        scheduler._next_check_s = 0
-        scheduler.tick()
-        return list_schedules(admin) == {"new": "b"}
+        tick(scheduler)
+        return list_schedules(admin) == {"new": "b", "kept": "c"}
 
     key = admin.create_key("beat", "operator").key
-    start_beat(node, key, {"old": "a"})
+    start_beat(node, key, {"old": "a", "kept": "c"})
     run("backup", "tq.backup", "--brokers", node.address)
-    scheduler = start_beat(node, key, {"new": "b"})
+    scheduler = run_beat(node, key, {"new": "b", "kept": "c"})
     admin.remove_cron("new")
     assert not has_registered(), "an operator's removal lasts while the cluster stays the same"
     node.stop()
-    scheduler._next_check_s = 0
-    assert scheduler.tick() <= beat.CLUSTER_CHECK_S
+    tick(scheduler)
     node.data.rename(sandbox.folder / "lost")
     run("restore", "tq.backup", "--config", "broker.toml")
     node.start_ready()
