@@ -26,9 +26,18 @@ from tq.client.clock import SteadyClock
 from tq.client.operations.schedules import CronInfo, CronSpec
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
-from tq.contrib.celery_transport import marks, scheduled_runs
+from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.batch import Batch
-from tq.contrib.celery_transport.beat_ownership import choose_owner, find_owner, may_belong_to, name_app, with_owner
+from tq.contrib.celery_transport.beat_ownership import (
+    choose_owner,
+    find_owner,
+    identifying_names,
+    is_displaced,
+    may_belong_to,
+    name_app,
+    separate_owner,
+    with_owner,
+)
 from tq.contrib.celery_transport.messages import NO_TAG, build_task_spec
 from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.contrib.celery_transport.transport import Channel, Transport
@@ -40,8 +49,7 @@ PER_RUN_OPTIONS: Final = {"eta", "countdown"}
 ORIGIN: Final = "beat@tq"
 """The ``origin`` header of all runs. The cluster sends them, whichever beat process registered the entry."""
 CLUSTER_CHECK_S: Final = 5.0
-"""How often beat marks its entries as in use, and checks whether the cluster may have lost them."""
-CLOSE_TIMEOUT_S: Final = 1.0
+"""How often beat checks whether a restore or another beat has removed its entries."""
 HIDDEN_SCHEDULE_HINT: Final = (
     ". If another API key has registered this entry before, it now runs twice. In that case, remove the schedule with "
     "`tq cron remove NAME`"
@@ -86,8 +94,7 @@ class Scheduler(beat.Scheduler):
         self._registered: dict[str, CronSpec] = {}
         self._cluster_id: str | None = None  # The cluster that has the registered entries.
         self._owner = ""
-        self._lapsed: set[str] = set()  # The entries that another beat may have removed.
-        self._postponed: list[str] = []  # The obsolete schedules that another running beat still has.
+        self._is_displaced = False  # This stays true if an outage interrupts the new registration.
         self._clock = SteadyClock()
         self._next_check_s = 0.0
         self._check_log = RetryLog(log, "checking that the cluster has beat's entries")
@@ -125,7 +132,6 @@ class Scheduler(beat.Scheduler):
                 # The cluster runs the entry now, so this process must not run it too.
                 del self.schedule[name]
         self._call_with_retry(partial(self._remove_obsolete, transport.tq, existing))
-        self._check_cluster()
         self._warn_about_unsupported()
         log.info(
             "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
@@ -139,26 +145,22 @@ class Scheduler(beat.Scheduler):
             self._check_cluster()
         return min(float(super().tick(*args, **kwargs) or 0), CLUSTER_CHECK_S)
 
-    def close(self) -> None:
-        """Remove the entries' marks, so that the next version of this beat need not wait until they expire."""
-        names, self._registered = list(self._registered), {}
-        if names:
-            try:
-                # Celery calls this in a signal handler, which may have interrupted a call of the shared client.
-                with self.connection.transport.create_client() as client:
-                    marks.IN_USE.discard(client, names, CLOSE_TIMEOUT_S)
-            except TqError as error:
-                log.info("beat: cannot report its shutdown, so its entries briefly remain in use: %s", error)
-        super().close()
-
     def _check_cluster(self) -> None:
         client = self.connection.transport.tq
         try:
-            self._follow_restore(client)
-            self._renew_marks(client)
-            if not all(marks.IN_USE.contains(client, name) for name in self._postponed):
-                self._remove_obsolete(
-                    client, {cron.name: cron for cron in client.crons() if cron.name in self._postponed}
+            has_key = bool(client.who_am_i(timeout=CLUSTER_CHECK_S).name)  # This also makes an idle client reconnect.
+            if (cluster_id := client.cluster_id) != self._cluster_id:
+                self._register_again(client)
+                self._cluster_id = cluster_id
+                log.warning("beat: the tq cluster was restored or replaced, so beat has registered its entries again")
+            elif self._is_displaced or (has_key and self._check_displacement(client)):
+                self._is_displaced, self._owner = True, separate_owner(self.app, self._registered)
+                self._register_again(client)
+                self._is_displaced = False
+                log.warning(
+                    "beat: another beat with the same app name and API key removed this beat's schedules, so it has "
+                    "registered them again: %s. If that beat replaces this one, remove each with `tq cron remove NAME`",
+                    ", ".join(identifying_names(self._registered)),
                 )
         except TqError as error:
             self._check_log.record_failure(error)
@@ -166,34 +168,24 @@ class Scheduler(beat.Scheduler):
             self._check_log.record_success()
         self._next_check_s = self._clock.monotonic_s() + CLUSTER_CHECK_S
 
-    def _renew_marks(self, client: Client) -> None:
-        """Mark the entries as in use, and register those again that were removed while they had no mark."""
-        self._lapsed.update(marks.IN_USE.add(client, list(self._registered)))
-        if self._lapsed:
-            for name in self._lapsed - {cron.name for cron in client.crons()}:
-                log.warning("beat: the schedule %s was removed, so beat is registering it again", name)
-                self._register_again(client, self._registered[name], None)
-            self._lapsed.clear()
+    def _check_displacement(self, client: Client) -> bool:
+        if names := identifying_names(self._registered):
+            try:
+                client.get_cron(names[0])  # Listing all schedules at every check would be expensive.
+            except NotFound:
+                return is_displaced(self._owner, names, client.crons())
+        return False
 
-    def _follow_restore(self, client: Client) -> None:
-        """Register the entries again if the client has switched to another cluster, as it does after a restore."""
-        client.who_am_i(timeout=CLUSTER_CHECK_S)  # An idle client would not reconnect.
-        if (cluster_id := client.cluster_id) == self._cluster_id:
-            return
+    def _register_again(self, client: Client) -> None:
         existing = {cron.name: cron for cron in client.crons()}
         for name, spec in self._registered.items():
-            self._register_again(client, spec, existing.get(name))
+            try:
+                self._register(client, spec, existing.get(name))
+            except TqError as error:
+                if error.retryable:
+                    raise
+                log.error("beat: entry %s will not run until beat restarts, because it was rejected: %s", name, error)
         self._remove_obsolete(client, existing)
-        self._cluster_id = cluster_id
-        log.warning("beat: the tq cluster was restored or replaced, so beat has registered its entries again")
-
-    def _register_again(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
-        try:
-            self._register(client, spec, previous)
-        except TqError as error:
-            if error.retryable:
-                raise
-            log.error("beat: entry %s will not run until beat restarts, because it was rejected: %s", spec.name, error)
 
     def _register(self, client: Client, spec: CronSpec, previous: CronInfo | None) -> None:
         # Do not overwrite someone else's schedule for a different task.
@@ -213,19 +205,14 @@ class Scheduler(beat.Scheduler):
 
     def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:
         """Remove this beat's schedules that are no longer configured, and report those that may be another beat's."""
-        leftovers, postponed = [], []
+        leftovers = []
         for cron in existing.values():
             if cron.name in self._registered or not may_belong_to(cron, self.app):
                 continue
-            is_own = find_owner(cron) == self._owner
-            if is_own and marks.IN_USE.contains(client, cron.name):
-                log.info("beat: the schedule %s remains for as long as another running beat has it", cron.name)
-                postponed.append(cron.name)
-            elif is_own:
+            if find_owner(cron) == self._owner:
                 self._remove(client, cron.name)
             else:
                 leftovers.append(f"{cron.name} ({cron.type})")
-        self._postponed = postponed
         if leftovers:
             log.warning(
                 "beat: these schedules keep running, although they are not this beat's current entries: %s. They may "
@@ -240,8 +227,6 @@ class Scheduler(beat.Scheduler):
                 log.warning("beat: removed the schedule %s, which this beat no longer registers", name)
         except PermissionDenied as error:
             log.error("beat: cannot remove the obsolete schedule %s, so it keeps running: %s", name, error)
-        else:
-            marks.IN_USE.discard(client, [name])  # A beat that has marked it in the meantime must notice the removal.
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
         """Merge the configured schedule entries as Celery does, but log and skip invalid ones."""

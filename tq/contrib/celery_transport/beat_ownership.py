@@ -4,9 +4,8 @@ The owner is a header of the schedule's task. The schedule's ``by`` field cannot
 the name of the API key there, and several apps can share a key. An app's name is not enough either, because its beat
 processes can have different entries.
 
-Two beats that share an entry look like two versions of one beat, and get the same owner. Each running beat therefore
-marks its entries (``marks.IN_USE``), and no beat removes a marked schedule. A mark can lapse, for example in an outage.
-Its beat notices that at the next renewal, and registers the entry again if it was removed.
+A second beat with the same key looks like a deploy that has replaced every entry, and removes the first beat's
+schedules. Only the first beat knows that it is still running, so it registers them again under a separate owner.
 """
 
 from __future__ import annotations
@@ -36,16 +35,32 @@ def name_app(app: Celery) -> str:
 def choose_owner(app: Celery, key_name: str, entries: Iterable[str], existing: Mapping[str, CronInfo]) -> str:
     """Return the owner under which a beat registers ``entries``, and whose other schedules it removes.
 
-    A beat keeps the owner that its entries already have. If that owner is missing or ambiguous, it becomes a new owner,
-    so that it removes nothing. Without an API key, new entries belong to the whole app, as they did before 0.8.0.
+    A beat keeps the owner that its entries already have. If they are all new, its API key identifies it. If their owner
+    is unknown or ambiguous, it becomes a new owner, so that it removes nothing.
     """
-    names = sorted(set(map(str, entries)) - {_BUILT_IN_ENTRY})
+    names = identifying_names(entries)
     owners = {find_owner(existing[name]) for name in names if name in existing and may_belong_to(existing[name], app)}
-    if not owners and not key_name:
-        return name_app(app)
+    if not owners:
+        return f"{name_app(app)}{_SEPARATOR}key {key_name}" if key_name else name_app(app)
     if len(owners) == 1 and (owner := owners.pop()) is not None:
         return owner
-    return f"{name_app(app)}{_SEPARATOR}entries {blake2b(json.dumps(names).encode(), digest_size=8).hexdigest()}"
+    return separate_owner(app, names)
+
+
+def separate_owner(app: Celery, entries: Iterable[str]) -> str:
+    """Return an owner that no beat with other entries has."""
+    digest = blake2b(json.dumps(identifying_names(entries)).encode(), digest_size=8).hexdigest()
+    return f"{name_app(app)}{_SEPARATOR}entries {digest}"
+
+
+def identifying_names(entries: Iterable[str]) -> list[str]:
+    return sorted(set(map(str, entries)) - {_BUILT_IN_ENTRY})
+
+
+def is_displaced(owner: str, entries: Iterable[str], crons: Iterable[CronInfo]) -> bool:
+    """Return whether another beat with the same owner has replaced all of ``entries`` with its own."""
+    owners = {cron.name: find_owner(cron) for cron in crons if cron.name != _BUILT_IN_ENTRY}
+    return owners.keys().isdisjoint(entries) and owner in owners.values()
 
 
 def with_owner(task: TaskSpec, owner: str) -> TaskSpec:

@@ -21,18 +21,11 @@ def admin(node):
         yield client
 
 
-def run_beat(node, key, entries, name="shop"):
+def start_beat(node, key, entries, name="shop"):
     app = Celery(name, broker=f"tq://:{key}@{node.address}" if key else f"tq://{node.address}", set_as_current=False)
     app.conf.result_expires = None  # Celery would add an entry that deletes expired results.
     app.conf.beat_schedule = {entry: {"task": task, "schedule": 3600} for entry, task in entries.items()}
     return beat.Scheduler(app)
-
-
-def start_beat(*arguments, **options):
-    """Start a beat, and stop it when it has registered its entries."""
-    scheduler = run_beat(*arguments, **options)
-    scheduler.close()
-    return scheduler
 
 
 def tick(*schedulers):
@@ -75,27 +68,31 @@ def test_deploy_replaces_only_the_apps_own_entries(node, admin, caplog):
 def test_beats_of_one_app_keep_each_others_entries(node, admin, is_upgraded):
     key = admin.create_key("beat", "operator").key
     common = {"celery.backend_cleanup": "cleanup"}
-    for start in (start_earlier_release if is_upgraded else start_beat, start_beat, start_beat):
-        start(node, key, {"eu": "a", "deleted": "b", **common})
-        start(node, key, {"us": "a", **common})
+    first, second = {"eu": "a", "deleted": "b", **common}, {"us": "a", **common}
+    if is_upgraded:
+        start_earlier_release(node, key, first)
+        start_earlier_release(node, key, second)
+    else:
+        tick(start_beat(node, key, first), start_beat(node, key, second))
+    for entries in (second, first, second):
+        start_beat(node, key, entries)
         assert list_schedules(admin).keys() == {"eu", "deleted", "us", *common}
     start_beat(node, key, {"eu": "a", **common})
     assert list_schedules(admin).keys() == {"eu", "us", *common}
 
 
-@pytest.mark.parametrize("has_key", [False, True])
-def test_entry_remains_for_as_long_as_a_running_beat_has_it(node, admin, has_key):
-    key = admin.create_key("beat", "operator").key if has_key else None
-    first, replica, second = (run_beat(node, key, {name: "a", "shared": "b"}) for name in ("eu", "eu", "us"))
-    tick(second)
-    assert list_schedules(admin).keys() == {"eu", "us", "shared"}
-    replica.close()  # This also removes the marks of `first`.
-    tick(second, first, second)
-    assert list_schedules(admin).keys() == {"eu", "us", "shared"}
-    successor = run_beat(node, key, {"shared": "b"})
-    first.close()
-    tick(successor)
-    assert list_schedules(admin).keys() == {"us", "shared"}
+@pytest.mark.parametrize("entries", [{}, {"renamed": "a"}])
+def test_deploy_can_replace_every_entry(node, admin, entries):
+    key = admin.create_key("beat", "operator").key
+    start_beat(node, key, {"only": "a"})
+    tick(start_beat(node, key, entries))
+    assert list_schedules(admin) == entries
+
+
+def test_old_beat_does_not_restore_an_entry_during_an_overlapping_deploy(node, admin):
+    key = admin.create_key("beat", "operator").key
+    tick(*(start_beat(node, key, {name: "a", "shared": "b"}) for name in ("deleted", "added")))
+    assert list_schedules(admin).keys() == {"added", "shared"}
 
 
 def test_narrowed_key_does_not_silently_run_entries_twice(node, admin, caplog):
@@ -116,12 +113,12 @@ def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
 
     def has_registered():
         tick(scheduler)
-        return list_schedules(admin) == {"new": "b", "kept": "c"}
+        return list_schedules(admin) == {"new": "b"}
 
     key = admin.create_key("beat", "operator").key
-    start_beat(node, key, {"old": "a", "kept": "c"})
+    start_beat(node, key, {"old": "a"})
     run("backup", "tq.backup", "--brokers", node.address)
-    scheduler = run_beat(node, key, {"new": "b", "kept": "c"})
+    scheduler = start_beat(node, key, {"new": "b"})
     admin.remove_cron("new")
     assert not has_registered(), "an operator's removal lasts while the cluster stays the same"
     node.stop()
