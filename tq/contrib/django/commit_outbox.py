@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from itertools import cycle
+from threading import get_ident
 from typing import Final
 
 import attrs
@@ -18,6 +19,7 @@ from tq.contrib.django.real_broker_warning import warn_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
 from tq.util.submission_log import is_in_log_handler
+from tq.worker.commit_hooks import track_hook
 
 _send: Final = client_method(send)
 
@@ -41,7 +43,14 @@ class _CommitOutbox:
         def submit_tq_tasks() -> None:  # Django logs a hook's error with the hook's name.
             self._deliver(entries)
 
-        return self.handle.run(lambda: self.handle.connection.on_commit(submit_tq_tasks, robust=True))
+        caller = get_ident()
+
+        def register() -> None:
+            owner = caller if self.handle.is_hidden else get_ident()
+            hook = track_hook(submit_tq_tasks, [(entry.type, entry.id) for entry in entries], owner)
+            self.handle.connection.on_commit(hook, robust=True)
+
+        return self.handle.run(register)
 
     def _deliver(self, entries: list[OutboxEntry]) -> None:
         """Send the entries. Log those that fail, and then raise the first error for Django to report."""

@@ -11,7 +11,6 @@ a replay, and nothing distinguishes that call from a repeat.
 from __future__ import annotations
 
 import uuid
-from functools import cache
 from typing import Any, Final
 
 import attrs
@@ -31,12 +30,14 @@ from tq.client.sync_client import Client
 from tq.contrib.django.real_broker_warning import warn_if_testing
 from tq.errors import InvalidRequest, TqError
 from tq.util.submission_log import get_submission_logger
+from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.middleware import is_suspended
 
 log: Final = get_submission_logger("tq.contrib.django")
+_REPLAYS: Final = OnceLogger(log.name)
 
 
 class Submission:
@@ -58,6 +59,10 @@ class Submission:
         self._may_repeat = self._is_replay and self._id is None
         self._spec = spec
         self._error: TqError | None = None
+
+    @property
+    def type_and_id(self) -> tuple[str, str | None]:
+        return self._spec.type, self._id
 
     def assign_id(self) -> str:
         """Choose the task's ID before ``send``, and return it. A duplicate keeps the existing task's ID instead."""
@@ -119,9 +124,9 @@ def report_unsubmitted(type: str, id: str | None, error: TqError) -> None:
         log.error("tq: cannot submit task %s with the ID %s: %s", type, id, error)
 
 
-@cache
 def _warn_once_about_replay(type: str) -> None:
-    log.warning(
+    _REPLAYS.warn(
+        type,
         "tq: a replay has submitted task %s, which may therefore run twice. Each replay repeats the calls of "
         "`enqueue()` and `on_commit()` outside a step. Make the call inside a step. For a task of a Django backend "
         "that an `@app.durable_task` submits, you can instead set the backend option `deduplicate_replays`.",

@@ -6,7 +6,7 @@ A thread is interrupted by raising ``Stopped`` in it at an arbitrary bytecode (s
 this affects only the intended attempt, a thread marks, under its lock, when it enters and leaves the region around a
 handler:
 
-- The loop interrupts a thread only inside that region, under the lock, and once per attempt.
+- The worker interrupts a thread only inside that region, under the lock, and once per attempt.
 - A thread that leaves the region cancels any pending interrupt, under the lock.
 - The whole region is inside a ``try`` that catches ``Stopped``, so it never reaches the surrounding code.
 
@@ -23,10 +23,12 @@ rejected because the kernel chooses which idle thread wakes, and usually picks o
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
 from tq.protocol.outcomes import AttemptOutcome, build_failure
+from tq.runtime.commits import is_committing
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
@@ -76,8 +78,13 @@ class ThreadExecutor:
 
     def stop(self, attempt: RunningAttempt) -> None:
         thread: HandlerThread | None = attempt.executor_handle
-        if thread is not None:
-            thread.interrupt(attempt)
+        if thread is None:
+            return
+        if thread.ident is not None and is_committing(thread.ident):
+            with suppress(RuntimeError):  # The event loop waits for the commit only if no thread can start.
+                threading.Thread(target=thread.interrupt, args=[attempt], name="tq-interrupt", daemon=True).start()
+                return
+        thread.interrupt(attempt)
 
     def kill(self, attempt: RunningAttempt) -> None:
         """End the handler's waits for its step records. That is all that can be done, as threads cannot be killed."""
@@ -171,7 +178,7 @@ class HandlerThread(threading.Thread):
                 cancel_interrupt(self.ident)
 
     def interrupt(self, attempt: RunningAttempt) -> None:
-        """Raise ``Stopped`` in this thread if it is still running that attempt. Called from the event loop."""
+        """Raise ``Stopped`` in this thread if it is still running that attempt."""
         with self._lock:
             if self._interruptible_attempt is attempt and not self._is_interrupted:
                 assert self.ident is not None

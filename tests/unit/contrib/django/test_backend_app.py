@@ -157,7 +157,7 @@ def flush() -> None:
 def test_by_default_no_call_is_dropped_and_a_replay_warns_once(
     broker: MemoryBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    submission._warn_once_about_replay.cache_clear()
+    submission._REPLAYS._reported.clear()
     handle = flush.submit()
     for _ in range(3):
         unsent.extend(["equal"] * 2)

@@ -80,7 +80,7 @@ def test_failed_submission_is_reported_once(method, block, is_queued, capfd, mon
 
 
 def test_warning_about_a_transaction_causes_one_task():
-    backend._warn_once_about_transaction.cache_clear()
+    backend._EARLY_ENQUEUES._reported.clear()
     with memory_broker() as broker, installed(Submitting(mail.enqueue)), transaction.atomic():
         broker.use(app)
         mail.enqueue()
