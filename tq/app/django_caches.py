@@ -14,6 +14,9 @@ from typing import Any, Final
 
 import attrs
 
+# Other attributes cannot be reset, because a backend may keep its connection in any of them.
+_OPTIONS: Final = ("key_prefix", "version", "key_func", "default_timeout")
+
 
 @attrs.define
 class _CacheSet:
@@ -22,6 +25,15 @@ class _CacheSet:
     settings: object
     pid: int
     caches: dict[str, Any] = attrs.field(factory=dict)
+    options: dict[str, dict[str, Any]] = attrs.field(factory=dict)  # The initial values of each object's `_OPTIONS`.
+
+    def add(self, alias: str, cache: Any) -> None:
+        self.options[alias] = {name: value for name, value in vars(cache).items() if name in _OPTIONS}
+        self.caches[alias] = cache
+
+    def reset(self, alias: str) -> None:
+        """Undo an earlier task's changes, such as its tenant's key prefix."""
+        vars(self.caches[alias]).update(self.options[alias])
 
 
 _IDLE: Final[list[_CacheSet]] = []  # A stack, so that few connections stay in use under a light load.
@@ -42,7 +54,8 @@ def borrow_caches() -> Iterator[None]:
             if inherited and caches[alias] in inherited:
                 continue
             if alias not in borrowed.caches:
-                borrowed.caches[alias] = caches.create_connection(alias)
+                borrowed.add(alias, caches.create_connection(alias))
+            borrowed.reset(alias)
         except Exception:  # noqa: BLE001, S112  # Django raises the error again in the tasks that use this cache.
             continue
         if not _is_memcached(borrowed.caches[alias]):

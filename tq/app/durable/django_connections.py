@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from collections.abc import Iterable
+from types import FrameType
+from typing import Any, Final
+
+from tq.runtime.frames import module_of
+from tq.util.warn_once import OnceLogger
+
+_POOL_WAITS: Final = OnceLogger()
 
 
 def find_django_connections() -> list[Any]:
@@ -28,3 +35,24 @@ def close_broken_connections(*, is_retry: bool = False) -> None:
                 connection.errors_occurred = False
             else:
                 connection.close()
+
+
+def is_waiting_for_pool(frames: Iterable[FrameType]) -> bool:
+    """Return whether a stack or traceback shows Django asking its pool for a connection."""
+    calls = {(module_of(frame).partition(".")[0], frame.f_code.co_name) for frame in frames}
+    return {("django", "get_new_connection"), ("psycopg_pool", "getconn")} <= calls
+
+
+def explain_pool_wait(step_name: str, error: BaseException) -> None:
+    """Report that a step's thread got no connection, in the error and also in the log, because a retry hides the error.
+
+    The task cannot return its own connection to the pool, because it may hold a cursor, an advisory lock or session
+    settings. It cannot lend the connection either, because a step that has timed out may still be using it.
+    """
+    message = (
+        f"step {step_name} got no connection from Django's pool in time. A step with a `timeout` needs its own "
+        "connection in addition to its task's. Unless the database is unavailable, set the pool's `max_size` to at "
+        'least twice the worker\'s `--concurrency`. `"pool": True` allows only four connections.'
+    )
+    error.add_note(f"tq: {message}")
+    _POOL_WAITS.warn(step_name, "tq: %s", message)

@@ -11,10 +11,12 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Sized
 from contextlib import suppress
 from contextvars import copy_context
+from traceback import walk_tb
 from typing import Any, Final
 
-from tq.app.durable.django_connections import find_django_connections
+from tq.app.durable.django_connections import explain_pool_wait, find_django_connections, is_waiting_for_pool
 from tq.app.durable.django_context import with_django_context
+from tq.runtime.frames import frames_from, thread_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
@@ -74,8 +76,13 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
         # If too many abandoned threads are still blocked, wait, so that retries cannot start ever more threads.
         while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:
             thread.finished.wait(POLL_S)
-        raise _timeout_error(name, timeout_ms)
+        error = _timeout_error(name, timeout_ms)
+        if thread.was_waiting_for_pool:
+            explain_pool_wait(name, error)
+        raise error
     if thread.error is not None:
+        if is_waiting_for_pool(frame for frame, _line in walk_tb(thread.error.__traceback__)):
+            explain_pool_wait(name, thread.error)
         raise thread.error
     return thread.value
 
@@ -89,6 +96,7 @@ class _StepThread(threading.Thread):
         self.value: Any = None
         self.error: BaseException | None = None
         self.elapsed_ms = 0
+        self.was_waiting_for_pool = False  # At the time when the thread was abandoned.
         self._function = function
         self._now_ms = now_ms
         self._variables = copy_context()
@@ -151,5 +159,6 @@ class _StepThread(threading.Thread):
             if self.ident is not None:
                 _abandoned.add(self)
                 self._clean_up = release_leaked_locks
+                self.was_waiting_for_pool = is_waiting_for_pool(frames_from(thread_frame(self.ident)))
                 interrupt(self.ident)
             return True

@@ -6,16 +6,19 @@ import asyncio
 import threading
 from collections.abc import Iterable, Iterator
 from contextvars import Context
+from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.cache import caches
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
+from django.db.utils import ConnectionHandler
 from django.test import override_settings
 
 from tests.unit.contrib.django_site import FILES
 from tests.unit.worker.jobs import create_context
 from tq import App, Fatal, step
+from tq.app.durable import step_timeout
 from tq.contrib.django import Connections
 from tq.testing import inline
 from tq.worker.middleware import apply_middleware
@@ -109,6 +112,18 @@ def test_attempts_reuse_only_idle_caches_of_the_current_settings():
     assert Context().run(run, find) not in (first, concurrent)
 
 
+@pytest.mark.parametrize("option", ["key_prefix", "version", "key_func", "default_timeout"])
+def test_changed_cache_option_does_not_reach_the_next_attempt(option):
+    def change():
+        cache = caches["default"]
+        found = getattr(cache, option)
+        setattr(cache, option, 7)
+        return cache, found
+
+    first, second = (Context().run(Connections().around, create_context(1), change) for _ in range(2))
+    assert first == second
+
+
 def leave_transaction_open():
     transaction.atomic().__enter__()
 
@@ -163,3 +178,25 @@ def test_step_with_a_timeout_can_return_an_unread_cursor():
     with inline(app):
         assert total.submit().result() == 3
     used[0].close()
+
+
+@pytest.mark.parametrize("error", [OperationalError, TimeoutError])
+def test_step_that_gets_no_pooled_connection_explains_the_pool_size(error, monkeypatch, caplog):
+    """Either the pool's timeout or the step's can expire first."""
+    waiting, release = threading.Event(), threading.Event()
+
+    def wait():
+        if error is TimeoutError:
+            waiting.set()
+            release.wait(60)
+        raise OperationalError
+
+    pool = {"__name__": "psycopg_pool.pool", "wait": wait, "open": lambda: None}
+    exec("def getconn(): wait()", pool)
+    database = ConnectionHandler({"default": {"ENGINE": "django.db.backends.postgresql"}})["default"]
+    monkeypatch.setattr(type(database), "pool", SimpleNamespace(**pool))
+    monkeypatch.setattr(step_timeout, "RealClock", lambda: SimpleNamespace(monotonic_ms=waiting.is_set))
+    with pytest.raises(error, match="max_size"):
+        step_timeout.call_with_timeout(lambda: database.get_new_connection({}), error.__name__, 1, lambda: 0)
+    release.set()
+    assert "max_size" in caplog.text
