@@ -186,6 +186,8 @@ def run_once(
     If ``reload_since_ms`` is set, the worker restarts when a source file is modified after that Unix time.
     ``metrics`` is the server that exports the metrics, if any.
     """
+    if options.should_reload:
+        os.environ[reload.IS_RELOADING_VARIABLE] = "1"
     environ = dict(os.environ)
     # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)

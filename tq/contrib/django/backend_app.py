@@ -164,6 +164,10 @@ class DjangoApp(App):
 
     @property
     def handlers(self) -> Handlers:
+        # Submit-only installations lack the worker's dependencies.
+        from tq.contrib.django.watched_files import watch_if_reloading
+
+        watch_if_reloading()  # The worker and each of its child processes read this property when they start.
         self._adopt_imported()
         snapshot = Handlers()  # A running worker must not gain the tasks that are imported later.
         for handler in super().handlers:
@@ -185,12 +189,7 @@ class DjangoApp(App):
 
     def adjust_worker_settings(self, settings: Any) -> Any:
         """Prepare a starting worker for the Django project. Its settings stay unchanged."""
-        # Submit-only installations lack the worker's dependencies.
-        from tq.contrib.django.watched_files import list_cached_files
-        from tq.worker.lifecycle.reload import FILE_SOURCES
-
         os.environ[WORKER_NAME_VARIABLE] = settings.name
-        FILE_SOURCES.add(list_cached_files)
         watch_relay()
         self._warn_about_ineffective_declarations()
         return settings

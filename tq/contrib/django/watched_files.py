@@ -1,19 +1,57 @@
-"""Lists the templates and translations that a reloading worker watches, because Django caches them."""
+"""Clears Django's caches in a reloading worker when a template or translation changes, as ``runserver`` does.
+
+A restart would interrupt the tasks that write such files. Each child process has its own caches, so it also watches.
+"""
 
 from __future__ import annotations
 
+import gettext
 import os
+import threading
 from collections.abc import Iterator
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from django.apps import apps
 from django.conf import settings
+from django.template.autoreload import reset_loaders
+from django.utils.translation import trans_real
 
-from tq.worker.lifecycle.reload import is_installed
+from tq.worker.lifecycle.reload import IS_RELOADING_VARIABLE, POLL_S, file_fingerprint, is_installed
 
 FILES_MAX: Final = 10_000  # Per directory tree, which is scanned twice per second.
+
+
+class CachedFiles:
+    """The state of the project's templates and translations at the latest check."""
+
+    def __init__(self) -> None:
+        self._files = _scan()
+
+    def check(self) -> None:
+        """Clear the caches of the files that were added, edited or removed."""
+        previous, self._files = self._files, _scan()
+        suffixes = {Path(path).suffix for path, _fingerprint in previous ^ self._files}
+        if ".mo" in suffixes:
+            # Django's own function for this would also deactivate the language of every running task.
+            gettext._translations = {}  # type: ignore[attr-defined]
+            trans_real._translations, trans_real._default = {}, None
+        if suffixes - {".mo"}:
+            reset_loaders()
+
+    def watch(self) -> None:
+        pause = threading.Event()
+        while not pause.wait(POLL_S):
+            self.check()
+
+
+@cache
+def watch_if_reloading() -> None:
+    """Start this process's watcher, if the process belongs to a reloading worker."""
+    if os.environ.get(IS_RELOADING_VARIABLE):
+        threading.Thread(target=CachedFiles().watch, name="tq-templates", daemon=True).start()
 
 
 def list_cached_files() -> Iterator[str]:
@@ -26,6 +64,10 @@ def list_cached_files() -> Iterator[str]:
         yield from _list_files(directory, ".html" if is_root or (directory / "manage.py").exists() else "")
     for directory in (*settings.LOCALE_PATHS, *(path / "locale" for path in app_paths)):
         yield from _list_files(directory, ".mo")
+
+
+def _scan() -> set[tuple[str, object]]:
+    return {(path, file_fingerprint(path)) for path in list_cached_files()}
 
 
 def _list_files(directory: Path, suffix: str) -> Iterator[str]:

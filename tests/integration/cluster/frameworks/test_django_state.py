@@ -31,6 +31,8 @@ from tq.contrib.django.framework import framework
 RETRY = Retry(max_attempts=2, backoff_base=0.01)
 
 def activate(language):
+    assert caches["default"].key_prefix == ""
+    caches["default"].key_prefix = "tenant"
     translation.activate(language) if language else translation.deactivate_all()
     timezone.activate("Asia/Tokyo")
     urls.set_urlconf("tenant")
@@ -78,9 +80,11 @@ async def aobserve(language: str | None) -> list[dict]:
     timed = sync_to_async(step(read_in_second_try, name="timed", retry=RETRY, timeout=60))
     return [*seen, await aread(), await aread_in_second_try(), await timed()]
 
-@app.task(name="render")
 def render() -> str:
     return str.strip(render_to_string("mail.txt"))
+
+for executor in ("thread", "process"):
+    app.task(name=f"render-{executor}", executor=executor)(render)
 """
 RELAY = """
 from django.db import connection
@@ -151,9 +155,13 @@ def test_development_worker(sandbox: Sandbox, server) -> None:
 
         eventually("the missing relay is reported", lambda: "manage.py tq_outbox" in worker.log.read_text(), worker, 60)
 
-        assert run(client, "render") == "old"
+        def render() -> set[str]:
+            return {run(client, "render-thread"), run(client, "render-process")}
+
+        assert render() == {"old"}
         (sandbox.folder / "store/templates/mail.txt").write_text("new")
-        eventually("the edited template is used", lambda: run(client, "render") == "new", worker, 120)
+        eventually("the edited template is used", lambda: render() == {"new"}, worker, 120)
+        assert worker.log.read_text().count("worker started") == 1
 
 
 def test_relay_opens_no_pool_that_a_fork_could_inherit(sandbox: Sandbox, server) -> None:
