@@ -6,8 +6,10 @@ correct test. Each scenario therefore asserts only that its feature was exercise
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +23,7 @@ from tq import (
     GroupSpec,
     InvalidState,
     Retry,
+    RetryAfter,
     Snooze,
     TaskSpec,
     Unique,
@@ -568,3 +571,22 @@ def test_handler_can_wait_for_a_task_past_the_requested_time() -> None:
         handle = outer.submit()
         broker.advance(10)
         assert handle.result() == 5
+
+
+def test_debounce_example_writes_the_newest_value_last() -> None:
+    guide = (Path(__file__).parents[3] / "docs/guides/tasks.md").read_text()
+    (options,) = re.findall(r"`(unique=Debounce.*?)`", guide)
+    search, written = App(), []
+
+    @search.task(name="index", **eval(f"dict({options})"))
+    def index(version: int) -> None:
+        if version == 1 and current().attempt == 1:
+            raise RetryAfter(60)
+        written.append(version)
+
+    with memory_broker() as broker:
+        broker.run(search)
+        for version, seconds in enumerate([1, 10, 10, 1, 600]):
+            index.submit(version)
+            broker.advance(seconds)
+    assert written == [1, 4]
