@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 
 import psutil
 
@@ -19,7 +20,13 @@ def make_broker_with_web_ui(sandbox: Sandbox, **http: str) -> tuple[Broker, WebS
 
 
 def children(broker: Broker) -> list[psutil.Process]:
-    return psutil.Process(broker.pid).children()
+    """Return the web processes. In a checkout, a starting broker also runs `git` to find its revision."""
+    found = []
+    for child in psutil.Process(broker.pid).children():
+        with suppress(psutil.NoSuchProcess):
+            if "web" in child.cmdline():
+                found.append(child)
+    return found
 
 
 def test_first_request_starts_the_web_process(sandbox: Sandbox) -> None:
