@@ -5,7 +5,6 @@ A restart would interrupt the tasks that write such files. Each child process ha
 
 from __future__ import annotations
 
-import gettext
 import os
 import threading
 from collections.abc import Iterator
@@ -17,7 +16,7 @@ from typing import Final
 from django.apps import apps
 from django.conf import settings
 from django.template.autoreload import reset_loaders
-from django.utils.translation import trans_real
+from django.utils.translation import reloader, trans_real
 
 from tq.worker.lifecycle.reload import IS_RELOADING_VARIABLE, POLL_S, file_fingerprint, is_installed
 
@@ -35,9 +34,9 @@ class CachedFiles:
         previous, self._files = self._files, _scan()
         suffixes = {Path(path).suffix for path, _fingerprint in previous ^ self._files}
         if ".mo" in suffixes:
-            # Django's own function for this would also deactivate the language of every running task.
-            gettext._translations = {}  # type: ignore[attr-defined]
-            trans_real._translations, trans_real._default = {}, None
+            active = trans_real._active  # Django also discards this, and with it the language of every running task.
+            reloader.translation_file_changed(None, Path("django.mo"))
+            trans_real._active = active
         if suffixes - {".mo"}:
             reset_loaders()
 

@@ -3,7 +3,6 @@
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 from django.db import connections, models
 from django.test import override_settings
@@ -25,8 +24,10 @@ def test_reminder_is_sent_although_the_replica_lacks_the_booking():
 
     guide = (Path(__file__).parents[4] / "docs/integrations/django.md").read_text()
     (recipe,) = (block for block in guide.split("```") if "def remind(" in block)
-    names = {"__name__": __name__, "app": App(), "Booking": Booking, "send_mail": Mock()}
+    sent = []
+    names = {"__name__": __name__, "app": App(), "Booking": Booking, "send_mail": lambda *args: sent.append(args[-1])}
     exec(recipe.removeprefix("python").replace("from mail.models import Booking", ""), names)
+    connections.close_all()  # An earlier test may have deleted the file of an open connection.
     try:
         for connection in connections.all():
             with connection.schema_editor() as editor:
@@ -38,4 +39,4 @@ def test_reminder_is_sent_although_the_replica_lacks_the_booking():
         connections.close_all()
         for file in FILES:
             file.unlink(missing_ok=True)
-    names["send_mail"].assert_called_once()
+    assert sent == [["ada@example.org"]]
