@@ -8,7 +8,7 @@ from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tests.unit.statemachine.limits.limit_driver import QUEUES, LimitDriver, use
 from tq import limits
 from tq.model.enums import Feature, Outcome, State
-from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode
+from tq.model.task_spec import ON_DONE, ON_SUCCESS, UNIQUE_PENDING, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.salvage.rehearsal import rehearse
 from tq.statemachine.salvage.repair import repair
@@ -147,3 +147,36 @@ def test_retry_of_a_parent_does_not_start_a_task_that_has_lost_its_dependencies(
     d.restart()
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert (d.state(1), d.state(2)) == ("pending", "skipped")
+
+
+@pytest.mark.parametrize("tables", [list(Table), [Table.TASKS, Table.SPECS, Table.READY]], ids=["unlisted", "listed"])
+@pytest.mark.parametrize(("members", "steps"), [([1, 2], []), ([1], [2]), ([2], [])])
+def test_group_fails_if_a_member_is_lost_entirely(members, steps, tables):
+    d = LimitDriver()
+    group = [OUTER, "outer", None, list(map(id_of, members)), list(map(id_of, steps))]
+    d.execute(c.SubmitGroups([spec(n) for n in members + steps], [group]))
+    d.submit(3, depends_on=((OUTER, ON_SUCCESS),))
+    for table in tables:
+        d.txn.delete_many(table, [key for key, value in scan(d.txn, table) if id_of(2) in (key, value[:16])])
+    assert repair(d.txn) == Losses(affected={OUTER: "list of members"})
+    d.restart()
+    for n in d.start():
+        d.end(n)
+    d.advance(c.Timer.GROUP_OPEN)
+    assert d.state(3) == "skipped"
+    d.execute(c.Purge(d.new_operation_id(), [id_of(3), OUTER]))
+    assert d.txn.get(Table.KEYS, keys.group(OUTER)) is None
+
+
+def test_only_the_keys_of_surviving_tasks_absorb_submissions():
+    d = LimitDriver()
+    options = [{"unique": ("kept", UNIQUE_PENDING)}, {"idempotency_key": "kept"}, {"idempotency_key": "lost"}]
+    for n, fields in enumerate(options, 1):
+        d.submit(n, **fields)
+    for table in (Table.TASKS, Table.SPECS, Table.READY):
+        d.txn.delete_many(table, [row[0] for row in scan(d.txn, table) if id_of(3) in row])
+    repair(d.txn)
+    d.restart()
+    for n, fields in enumerate(options, 11):
+        d.submit(n, **fields)
+    assert d.start() == [1, 2, 13]

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from tq import limits
+from tq.model.enums import State
 from tq.statemachine.commands import Timer
 from tq.statemachine.salvage.rows import (
     Losses,
@@ -52,7 +53,8 @@ def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
             placeholder = read_task(txn, id) if id in headless else lost.get(id)
             if placeholder is not None and not flags & group.ALIAS:
                 _rejoin(txn, placeholder, record, counts[record.id], position, is_step=bool(flags & group.STEP))
-        if row_count < record.member_rows + record.placeholder_rows:
+        has_lost_members = _count_lost_as_cancelled(txn, record, counts[record.id])
+        if has_lost_members or row_count < record.member_rows + record.placeholder_rows:
             record.is_abandoned = True  # The group must not complete with a result that lacks a position.
             losses.affected[record.id] = "list of members"
         record.member_rows = counts[record.id].total()
@@ -67,6 +69,20 @@ def _make_placeholder(txn: ReadTxn, id: bytes, counts: Counter[int]) -> Group:
     now_ms = queries.log_time_ms(txn)
     columns = [counts[column] for column in range(COLUMNS)]
     return Group(id, "", now_ms, open_ms=limits.MINUTE_MS, timer_ms=now_ms, has_children=True, counts=columns)
+
+
+def _count_lost_as_cancelled(txn: ReadTxn, record: Group, counts: Counter[int]) -> bool:
+    """Stop a group from waiting for members that have no placeholder to cancel. Return whether it had any."""
+    unfinished_before = record.unfinished_count
+    for column in (*UNFINISHED_STATES, STEP_UNFINISHED):
+        lost_count = record.counts[column] - counts[column]
+        record.counts[column] -= lost_count
+        record.counts[STEP_ENDED if column == STEP_UNFINISHED else State.CANCELLED] += lost_count
+    if record.unfinished_count == unfinished_before:
+        return False
+    if not record.unfinished_count and not record.open_ms:  # No member is left to finish the group, so a timer must.
+        record.open_ms, record.timer_ms = limits.MINUTE_MS, queries.log_time_ms(txn)
+    return True
 
 
 def _rejoin(
