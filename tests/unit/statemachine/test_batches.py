@@ -7,6 +7,7 @@ from tests.unit.statemachine.limits.limit_driver import LimitDriver
 from tq import limits
 from tq.errors import InvalidRequest, SessionLost
 from tq.model.enums import Outcome, ReportOutcome
+from tq.model.task_spec import Retry
 from tq.protocol.grants import decode_grants
 from tq.statemachine import commands as c
 
@@ -112,3 +113,22 @@ def test_a_manual_retry_returns_an_item_to_full_batches():
 @pytest.mark.parametrize(("session", "error"), [(SESSION, InvalidRequest), (OTHER_SESSION, SessionLost)])
 def test_a_rule_needs_an_open_session_with_its_type(session, error):
     assert isinstance(LimitDriver().execute(c.BatchesDeclare(session, [["unknown", 2, 0, []]])), error)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("ENTRY_GRANTS_MAX", 3), ("GRANT_BYTES_MAX", 3_500)])
+def test_a_batch_that_does_not_fit_is_left_to_the_next_claim(monkeypatch, limit, value):
+    driver = batch_driver(size=2)
+    driver.add([1, 2, 3, 4], payload=bytes(1_000))
+    monkeypatch.setattr(limits, limit, value)
+    assert [driver.start(2), driver.start(2)] == [[1, 2], [3, 4]]
+
+
+def test_the_halves_of_a_batch_return_after_the_requested_delay():
+    driver = batch_driver(size=2)
+    driver.add([1, 2], retry=Retry(attempts_max=1))
+    for number in driver.start(1):
+        driver.end(number, Outcome.FAIL, [["Busy", "later", ""], False, 5_000, None, ["", False], True])
+    driver.wait(4_999)
+    assert driver.start() == []
+    driver.wait(1)
+    assert [driver.start(1), driver.start(1)] == [[1], [2]]

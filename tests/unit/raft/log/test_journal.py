@@ -511,9 +511,23 @@ def assert_refuses_everything(journal: Journal) -> None:
         journal.begin_sync,
         lambda: journal.compact(1),
         lambda: journal.truncate_from(last),
+        lambda: journal.reset(last + 1, journal.term),
     ):
         with pytest.raises(StorageFailed, match="node is stopping"):
             attempt()
+
+
+@pytest.mark.parametrize("after", range(3))
+def test_failed_truncation_fails_journal_and_leaves_no_gap(after):
+    disk = SimDisk()
+    journal = open_test_journal(disk)
+    fill(journal, 18)
+    disk.fail_sync(after=after)
+    with pytest.raises(StorageFailed):
+        journal.truncate_from(5)
+    assert_refuses_everything(journal)
+    journal = reopened(disk)
+    assert stored(journal) == expected(2, max(4, journal.last_index))
 
 
 def test_full_disk_fails_journal_without_durable_changes():

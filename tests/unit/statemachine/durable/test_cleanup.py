@@ -107,3 +107,29 @@ def test_cleanup_ends_after_a_salvage_without_any_one_row(phase):
             ran = run_all(d)
             assert d.state(SAGA) in ("dead", "cancelled"), key
             assert ran == [UNDO, NEXT] or losses != Losses(), key
+
+
+def test_retry_continues_if_a_cancelled_child_was_purged():
+    d = Driver()
+    d.open_session(types=("echo", *Feature))
+    d.submit(SAGA)
+    ((id, fence),) = d.claim()
+    rows = [cleanup_rows.START_ROW, *cleanup_rows.encode_children([id_of(CHILD)])]
+    d.execute(c.Remember([[id, fence, number, row, None, False] for number, row in enumerate(rows)]))
+    d.submit(CHILD)
+    d.fail(id, fence, permanent=True)
+    ((_state, error),) = d.execute(c.Purge(d.new_operation_id(), [id_of(CHILD)]))
+    d.execute(c.Retry(d.new_operation_id(), [id]))
+    assert (error, run_all(d)) == (None, [SAGA])
+
+
+def test_salvage_does_not_start_a_delayed_cleanup_twice():
+    d, _fence = running_saga()
+    d.execute(c.Cancel([id_of(SAGA)], 1))
+    d.now_ms += 1
+    d.advance(c.Timer.GRACE)  # The compensation now waits for a lease, because its step may still be running.
+    digest = d.digest()
+    assert (repair(d.txn), d.digest(), run_all(d)) == (Losses(), digest, [])
+    d.now_ms += d.settings.lease_ms
+    d.advance(c.Timer.UNDO)
+    assert run_all(d) == [UNDO, NEXT]

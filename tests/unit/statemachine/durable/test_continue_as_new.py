@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of
+from tq import limits
 from tq.model.enums import RUN_HEADER, Feature, Outcome, ReportOutcome, SubmitOutcome
 from tq.model.task_spec import UNIQUE_RUNNING, Spec, encode
 from tq.statemachine import commands as c
@@ -87,3 +88,11 @@ def test_continued_task_keeps_its_turn_for_an_order_key(d: Driver) -> None:
     d.submit(2, order_key="k")
     d.report(id, fence, Outcome.CONTINUE, NEXT)
     assert [id for id, _fence in d.claim(2)] == [id]
+
+
+def test_task_whose_next_run_cannot_be_stored_fails_and_keeps_its_history(d: Driver) -> None:
+    id, fence = run_with_step(d, headers=(("h", "x" * (limits.HEADERS_BYTES_MAX - 1)),))
+    d.report(id, fence, Outcome.CONTINUE, NEXT)
+    assert (d.state(1), d.view(1)["payload"]) == ("dead", b"")
+    d.execute(c.Cancel([id], 0))
+    assert d.state(9) == "pending"

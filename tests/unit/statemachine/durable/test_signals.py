@@ -161,3 +161,19 @@ def test_holder_of_a_timed_key_forwards_its_unread_signals_with_start(d: Driver)
     d.now_ms += 1_000
     d.report(id, fence, Outcome.COMPLETE, ["text/plain", b""])
     assert (unread(d, 1), unread(d, 2)) == ([], [b"early"])
+
+
+@pytest.mark.parametrize("obstacle", ["full mailbox", "taken ID"])
+def test_signal_that_cannot_be_forwarded_stays_in_its_mailbox(
+    d: Driver, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    monkeypatch.setattr(limits, "MAILBOX_SIGNALS_MAX", 1)
+    d.execute(c.Submit([spec(1, unique=(KEY[0], UNIQUE_PENDING))]))
+    send(d, spec(2), b"early")
+    ((id, fence),) = d.claim()  # This releases the key.
+    if obstacle == "full mailbox":
+        send(d, spec(3), b"late")
+    else:
+        d.submit(2)
+    d.complete(id, fence)
+    assert (d.state(1), unread(d, 1)) == ("completed", [b"early"])

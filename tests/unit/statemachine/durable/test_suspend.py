@@ -9,7 +9,7 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.model.enums import Outcome, ReportOutcome
+from tq.model.enums import Feature, Outcome, ReportOutcome
 from tq.model.task_spec import ON_DONE, Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -322,3 +322,15 @@ def test_cancel_reaches_over_a_thousand_children(is_asleep: bool) -> None:
     while queries.has_workflow_work(d.txn):
         d.execute(c.DependentsStep())
     assert queries.count_tasks(d.txn)["cancelled"] == 1 + len(ids)
+
+
+def test_retry_overtakes_the_cancellation_of_a_child() -> None:
+    d = Driver()
+    d.open_session(types=("echo", *Feature))
+    d.submit(1)
+    ((id, fence),) = d.claim()
+    d.submit(2)
+    d.execute(c.Remember([[id, fence, 0, b"row", None, True]]))
+    d.report(id, fence, Outcome.WAIT, [[[id_of(2), True]], None, True])
+    d.apply(c.Cancel([id], 0), c.Retry(d.new_operation_id(), [id]))
+    assert (d.state(1), d.state(2)) == ("pending", "pending")

@@ -381,3 +381,33 @@ def test_retry_reruns_handler_if_delegates_are_purged() -> None:
     d.advance(Timer.TOMBSTONE)
     d.execute(c.Retry(d.new_operation_id(), [id_of(4)]))
     assert (d.state(3), d.state(4)) == ("skipped", "pending")
+
+
+def test_retry_does_not_resume_a_compensated_delegate() -> None:
+    d = Driver()
+    set_up_delegation(d)
+    ((id, fence),) = d.claim()
+    d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(9), "undo", b"")), False]]))
+    d.fail(id, fence, permanent=True)
+    d.fail(*d.claim()[0], permanent=True)
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
+    assert (d.state(1), d.state(2)) == ("pending", "dead")
+
+
+@pytest.mark.parametrize("parents", [{3: [2], 4: [2], 5: [3, 4]}, {3: [2], 4: [3], 5: [2, 4]}])
+def test_retry_runs_each_task_of_a_delegated_diamond_once(parents: dict[int, list[int]]) -> None:
+    d = Driver()
+    d.open_session(types=("echo", Feature.INPUTS))
+    d.submit(1)
+    ((id, fence),) = d.claim()
+    for n in (2, 3, 4, 5):
+        d.submit(n, depends_on=tuple((id_of(parent), ON_SUCCESS) for parent in parents.get(n, ())))
+    d.report(id, fence, Outcome.FOLLOW, [id_of(5), "="])
+    while held := d.claim():
+        d.fail(*held[0], permanent=True)
+    d.execute(c.Retry(d.new_operation_id(), [id]))
+    ran = []
+    while held := d.claim():
+        ran.append(int.from_bytes(held[0][0]))
+        d.complete(*held[0])
+    assert (ran[0], sorted(ran[1:3]), ran[3:]) == (2, [3, 4], [5, 1])

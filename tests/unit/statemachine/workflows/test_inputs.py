@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.model.enums import Feature, State
@@ -148,3 +150,22 @@ def test_group_input_is_marked_as_group() -> None:
         ((id, fence),) = d.claim()
         d.complete(id, fence)
         assert claim_grant(d)[GRANT_INPUTS][0] == [f"{mark}numbers"]
+
+
+@pytest.mark.parametrize("page_rows", [1, 2, 3])
+def test_pages_resume_inside_nested_groups(monkeypatch: pytest.MonkeyPatch, page_rows: int) -> None:
+    d = Driver()
+    d.open_session(types=("echo", Feature.INPUTS))
+    members = {102: [3, 4], 101: [2, 102, 5], 100: [1, 101, 6]}
+    groups = [[id_of(n), "g", None, list(map(id_of, numbers)), []] for n, numbers in members.items()]
+    d.execute(c.SubmitGroups([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 7)], groups))
+    d.submit(50, depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*numbers"),))
+    for id, fence in d.claim(6):
+        d.complete(id, fence)
+    monkeypatch.setattr(limits, "INPUTS_MAX", page_rows)
+    grant = claim_grant(d)
+    _names, rows, cursor = grant[GRANT_INPUTS]
+    while cursor is not None and len(rows) < 20:
+        page, cursor = queries.read_more_inputs(d.txn, id_of(50), grant[3], cursor)
+        rows += page
+    assert [int.from_bytes(row[1]) for row in rows] == [1, 101, 2, 102, 3, 4, 5, 6]
