@@ -296,3 +296,17 @@ def test_explaining_failed_group_scans_members_once() -> None:
         txn = CountingTxn(d.txn)
         assert set(map(tuple, read(txn))) == {(last, "dead")}
         assert txn.reads < 20 * size
+
+
+def test_retry_reaches_the_members_beyond_the_read_budget() -> None:
+    d, group_id, ids = Driver(), id_of(100), [id_of(n) for n in (1, 2, 3)]
+    d.execute(c.SubmitGroups([], [[group_id, "g", 60_000, [], []]]))
+    for id in ids:
+        large = encode(Spec(id, "echo", bytes(limits.SLICE_BYTES_MAX)))
+        d.execute(c.SubmitGroups([large], [[group_id, None, None if id == ids[-1] else 60_000, [id], []]]))
+    d.execute(c.Cancel(ids, 0))
+    d.execute(c.Retry(d.new_operation_id(), [group_id]))
+    assert d.state(3) == "cancelled"
+    for _ in ids:
+        d.execute(c.DependentsStep())
+    assert [d.state(n) for n in (1, 2, 3)] == ["pending"] * 3
