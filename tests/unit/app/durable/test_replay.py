@@ -535,7 +535,7 @@ def test_retry_checks_the_failed_attempt_before_it_starts_anything(loop: Loop) -
     assert effects == ["a", "b", "a"]
 
 
-def test_retry_pauses_at_a_call_that_resembles_an_unused_record() -> None:
+def test_retry_pauses_if_a_parallel_branch_changes_a_finished_call() -> None:
     async def total() -> None:
         results: list[Any] = []
 
