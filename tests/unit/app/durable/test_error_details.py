@@ -264,6 +264,12 @@ class RequestError(ServiceError):
         return f"cannot send {self.request}"
 
 
+class Response(dict[str, str]):
+    """Headers with a status, as in httplib2."""
+
+    status = 404
+
+
 LINE = f"Authorization: Bearer {TOKEN}"
 
 
@@ -274,6 +280,9 @@ LINE = f"Authorization: Bearer {TOKEN}"
         (subprocess.CalledProcessError(22, ["curl", "-H", LINE, Path("a")]), str),
         (subprocess.CalledProcessError(22, "curl", stderr=LINE), lambda e: e.stderr),
         (OSError(5, LINE), str),
+        (ValueError(SimpleNamespace(line=LINE)), repr),
+        (ValueError(SimpleNamespace(line=LINE)), str),
+        (ServiceError(resp=Response({"set-cookie": TOKEN})), lambda e: e.resp),
         (RequestError(request=SimpleNamespace(line=LINE)), str),
         (ExceptionGroup("failed", [KeyError(1), ValueError(LINE)]), repr),
     ],
@@ -291,9 +300,18 @@ def test_masking_repeats_no_step_of_a_plain_task(error: Exception, observe: Call
     assert TOKEN not in reported[0]
 
 
-def test_plain_task_keeps_the_attributes_of_a_masked_object() -> None:
-    error = RequestError(request=SimpleNamespace(url="/", line=LINE))
-    assert catch_around_step(error, is_durable=False).copies[0].request.url == "/"
+@pytest.mark.parametrize(
+    ("error", "observe"),
+    [
+        (RequestError(request=SimpleNamespace(url="/", line=LINE)), lambda e: e.request.url),
+        (ValueError(SimpleNamespace(url="/", line=LINE)), lambda e: e.args[0].url),
+        (HTTPError("/", 404, "", message_from_string("Set-Cookie: a=b"), None), lambda e: e.headers.get_content_type()),
+        (ServiceError(resp=Response({"set-cookie": TOKEN})), lambda e: (e.resp.status, list(copy.deepcopy(e.resp)))),
+    ],
+)
+def test_plain_task_keeps_the_attributes_of_a_masked_object(error: Exception, observe: Callable[[Any], object]) -> None:
+    expected = observe(error)
+    assert observe(catch_around_step(error, is_durable=False).copies[0]) == expected
 
 
 def test_container_with_stored_text_can_be_passed_to_a_step() -> None:

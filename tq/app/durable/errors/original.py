@@ -12,6 +12,7 @@ from typing import Any
 from tq.app.durable.errors.credentials import mask_value
 from tq.app.durable.errors.libraries import native_fields
 from tq.app.durable.errors.packed import args_and_attributes
+from tq.app.durable.errors.stand_ins import Fields
 from tq.app.durable.serialization import NotStored
 from tq.util.credential_headers import mask_headers
 from tq.verdicts import parts_of
@@ -53,11 +54,25 @@ def _replace_members(error: BaseException, copy: BaseException, names: list[int 
     prints_credential = _has_credential(f"{error}\n{error!r}")
     for name in names:
         if isinstance(name, int):
-            object.__setattr__(error, "args", (*error.args[:name], copy.args[name], *error.args[name + 1 :]))
+            stored = _with_attributes(copy.args[name], error.args[name])
+            object.__setattr__(error, "args", (*error.args[:name], stored, *error.args[name + 1 :]))
         elif not isinstance(stored := getattr(copy, name), NotStored):
-            object.__setattr__(error, name, stored)
+            object.__setattr__(error, name, _with_attributes(stored, getattr(error, name)))
         elif prints_credential:
             object.__setattr__(error, name, _MaskedObject(getattr(error, name), stored))
+
+
+def _with_attributes(stored: Any, original: Any) -> Any:
+    """Give the dict or text that replaces an object, such as a response's headers, that object's other attributes."""
+    cls: Any = type(stored)
+    if not isinstance(stored, (dict, str)) or cls in (type(original), Fields) or isinstance(original, str):
+        return stored
+    members = {
+        # Copying and serializing must find only the masked value.
+        "__getattr__": lambda _this, name: getattr(stored if name.startswith("_") else original, name),
+        "__reduce_ex__": lambda _this, _protocol: (dict if isinstance(stored, dict) else str, (stored,)),
+    }
+    return type(cls.__name__, (cls,), members)(stored)
 
 
 def _has_credential(text: str) -> bool:
