@@ -11,6 +11,8 @@ from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.capability import Capability
 from tq.runtime.frames import module_of
 
+_ATTRIBUTES: Final = (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"), ("ag_frame", "ag_await"))
+"""The names of the frame and the awaited object of a coroutine, a generator and an async generator."""
 _JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
     "NurseryManager.__aexit__": ("trio.",),
     "TaskGroup.__aexit__": ("asyncio.", "anyio."),
@@ -26,24 +28,19 @@ def coroutine_frames(awaitable: Any) -> list[FrameType]:
 def _coroutine_frames(awaitable: Any) -> list[FrameType]:
     frames = []
     while awaitable is not None:
-        # Coroutines, generators and async generators use different names for their frame and for what they await.
-        frame = _first_attribute(awaitable, "cr_frame", "gi_frame", "ag_frame")
-        if frame is not None:
-            frames.append(frame)
-            # While a coroutine is running, Python 3.11 and 3.12 can return an invalid object for `cr_await`, and crash.
-            if _first_attribute(awaitable, "cr_running", "gi_running"):
+        for frame_name, awaited_name in _ATTRIBUTES:
+            if (frame := getattr(awaitable, frame_name, None)) is not None:
+                frames.append(frame)
+                # Reading what a running frame awaits can crash Python 3.11 and 3.12. Only such a frame has a caller,
+                # whereas `ag_running` is also true during an `await`. A call between the check and the read would let
+                # another thread resume the frame.
+                awaitable = getattr(awaitable, awaited_name, None) if frame.f_back is None else None
                 break
-            awaitable = _first_attribute(awaitable, "cr_await", "gi_yieldfrom", "ag_await")
         else:
             # An async generator is awaited through a built-in helper object, which has no attribute for it.
             referents = gc.get_referents(awaitable) if type(awaitable).__module__ == "builtins" else ()
             awaitable = next((item for item in referents if isinstance(item, AsyncGeneratorType)), None)
     return frames
-
-
-def _first_attribute(value: object, *names: str) -> Any:
-    """Return the first of the named attributes that ``value`` has, or None."""
-    return next((getattr(value, name) for name in names if hasattr(value, name)), None)
 
 
 def is_joining(frames: list[FrameType]) -> bool:

@@ -25,12 +25,10 @@ def test_running_coroutine_has_only_its_own_frame():
         running.send(None)
 
 
-def test_awaited_object_of_a_running_coroutine_is_not_read():
-    class Running:
-        cr_frame, cr_running = inspect.currentframe(), True
-
-        @property
-        def cr_await(self):
-            pytest.fail("this can crash Python 3.11 and 3.12")
-
-    assert coroutine_frames(Running()) == [Running.cr_frame]
+@pytest.mark.parametrize(
+    ("frame_name", "awaited_name"), [("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"), ("ag_frame", "ag_await")]
+)
+def test_awaited_object_of_a_running_coroutine_is_not_read(frame_name, awaited_name):
+    frame, awaited = inspect.currentframe(), property(lambda _: pytest.fail("this can crash Python 3.11 and 3.12"))
+    running = type("Running", (), {frame_name: frame, awaited_name: awaited})()
+    assert coroutine_frames(running) == [frame]
