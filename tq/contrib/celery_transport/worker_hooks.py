@@ -36,11 +36,21 @@ def find_worker(callback: Callable[..., object]) -> Any:
     """Return the Celery worker's consumer that owns a kombu callback, or None if the callback belongs to other code.
 
     The callback is a bound method of a kombu ``Consumer``, which has no direct reference to Celery. However, a Celery
-    worker sets that object's ``on_decode_error`` to one of its own bound methods, which reveals the worker.
+    worker sets that object's ``on_decode_error`` to one of its own bound methods, which reveals the worker. kombu's
+    ``ConsumerMixin`` does the same, so a custom consumer whose ``app`` is a Celery app also receives that app's tasks.
     """
     kombu_consumer = getattr(callback, "__self__", None)
     owner = getattr(getattr(kombu_consumer, "on_decode_error", None), "__self__", None)
-    return owner if hasattr(owner, "app") else None
+    return owner if hasattr(getattr(owner, "app", None), "tasks") else None
+
+
+def is_celery_consumer(worker: object) -> bool:
+    """Return whether ``worker`` is Celery's own task consumer, and not a custom consumer or an event receiver."""
+    if "celery.worker.consumer" not in sys.modules:
+        return False
+    from celery.worker.consumer import Consumer
+
+    return isinstance(worker, Consumer)
 
 
 def is_in_task() -> bool:

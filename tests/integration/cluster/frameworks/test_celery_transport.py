@@ -17,6 +17,8 @@ from celery.backends.base import Backend
 from celery.canvas import Signature
 from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.result import AsyncResult, GroupResult
+from kombu import Queue
+from kombu.mixins import ConsumerMixin
 
 from tests.integration.cluster.frameworks.celery_malformed import MALFORMED, NOT_MESSAGES, TASK, UNREADABLE, build
 from tests.integration.cluster.frameworks.celery_workers import start_worker
@@ -115,6 +117,26 @@ def test_polling_and_results_skip_malformed_messages(app: Celery, client: Client
         assert connection.default_channel.basic_get(queue, no_ack=True).payload == 7
         assert connection.default_channel.basic_get(queue) is None
     assert set(client.states(ids)) == {"dead"}
+
+
+@pytest.mark.parametrize("has_celery_app", [True, False])
+def test_custom_consumer_handles_its_own_errors(app: Celery, client: Client, queue: str, has_celery_app: bool) -> None:
+    class Listener(ConsumerMixin):
+        """A consumer with an ``app`` attribute, like Celery's event receiver or a consumer in a Flask project."""
+
+        def __init__(self, connection):
+            self.connection, self.app = connection, app if has_celery_app else object()
+
+        def get_consumers(self, Consumer, channel):
+            return [Consumer([Queue(queue)], callbacks=[lambda body, _message: body["missing"]])]
+
+        def on_decode_error(self, message, exc):
+            message.ack()
+
+    ids = [client.submit("message", build(body=body), queue=queue).id for body in ("{", "{}")]
+    with app.connection_for_read() as connection, pytest.raises(KeyError, match="missing"):
+        list(Listener(connection).consume(timeout=30))
+    assert client.states(ids) == ["completed", "pending"]
 
 
 def test_replay_warns_once_about_a_call_outside_a_step(
