@@ -81,8 +81,8 @@ def report_interrupted_commit(tasks: Tasks, stack: str) -> None:
     """Log the unsent tasks, and a warning that covers the submissions of the application's own hooks."""
     report_unsent(tasks)
     get_submission_logger("tq.app").warning(
-        "tq: a task was interrupted during a slow database commit or its hooks. The data may be committed, but the "
-        "remaining hooks will not run, so their tasks are lost. To prevent this, submit through the outbox. "
+        "tq: a task was interrupted during a slow database commit or its hooks. The data may be committed, but any "
+        "remaining hooks will not run. If they submit tasks, use the outbox instead, so that no task is lost. "
         "The task was interrupted here:\n%s",
         stack,
     )

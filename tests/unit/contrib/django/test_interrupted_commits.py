@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from django.db import connection, transaction
 from django.test import override_settings
-from sqlalchemy import event
+from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
 from tests.unit.contrib.django_site import BACKEND
@@ -21,6 +21,9 @@ from tq import Handlers, Stopped
 from tq.app.durable import step_timeout
 from tq.contrib.django import Connections, app, on_commit
 from tq.contrib.django.framework import framework
+from tq.contrib.django.outbox import wake_relays
+from tq.contrib.outbox.session_watch import watch_block
+from tq.runtime.commits import is_committing
 from tq.testing import memory_broker
 from tq.worker.executors import interrupt
 from tq.worker.executors.threads import ThreadExecutor
@@ -119,6 +122,40 @@ def test_committed_submissions_are_sent_or_reported(broker, method, stop, is_stu
     assert [count for _, count, _ in list_losses(caplog)] == ([2] if is_stuck and method != "sqlalchemy" else [])
     assert ("in hook" in caplog.text) == is_stuck
     assert stop is time_out_step or threading.current_thread() not in polls, "the event loop must not wait"
+
+
+@pytest.mark.parametrize("hook", [None, wake_relays, list])
+@pytest.mark.parametrize("phase", ["savepoint_commit", "commit"])
+def test_only_a_django_commit_with_hooks_to_lose_delays_an_interrupt(phase, hook, monkeypatch):
+    seen, original = [], getattr(connection, phase)
+
+    def observe(*args):
+        seen.append(is_committing(threading.get_ident()))
+        original(*args)
+
+    monkeypatch.setattr(connection, phase, observe)
+    with transaction.atomic(), transaction.atomic():
+        if hook:
+            transaction.on_commit(hook)
+    assert seen == [phase == "commit" and hook is list]
+
+
+@pytest.mark.parametrize("hook", [None, "outbox", "after_commit", "after_transaction_end"])
+@pytest.mark.parametrize("phase", ["release_savepoint", "before_commit", "commit"])
+def test_only_a_sqlalchemy_commit_with_hooks_to_lose_delays_an_interrupt(phase, hook):
+    """The flush belongs to the phase of ``before_commit``, in which an interrupt must still roll back."""
+    seen, engine = set(), create_engine("sqlite://")
+    with Session(engine) as session:
+        target = session if phase == "before_commit" else engine
+        event.listen(target, phase, lambda *_: seen.add(is_committing(threading.get_ident())))
+        if hook == "outbox":
+            watch_block(session)
+        elif hook:
+            event.listen(session, hook, lambda *_: None)
+        with session.begin(), session.begin_nested():
+            session.connection()
+    engine.dispose()
+    assert seen == {phase == "commit" and hook not in (None, "outbox")}
 
 
 def raise_stopped(*_):
