@@ -58,6 +58,17 @@ def test_app_submits_with_client_dependencies_only() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_django_app_lists_its_handlers_without_worker_dependencies() -> None:
+    program = """
+import sys
+sys.modules.update(psutil=None, rich=None, structlog=None, trio=None, typer=None)
+import tests.unit.contrib.django_site
+from tq.contrib.django import app
+assert not app.handlers.types
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True, timeout=60)
+
+
 def test_command_names_the_missing_package() -> None:
     done = run_with_client_dependencies("from tq.cli import program; program()")
     assert (done.returncode, done.stdout) == (1, "")

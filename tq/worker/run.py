@@ -23,6 +23,7 @@ from tq.observability import log_setup
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
+from tq.util.app_loading import IS_RELOADING_VARIABLE
 from tq.worker.app_environment import choose_default_brokers, warn_if_metrics_were_set
 from tq.worker.connection_overrides import ConnectionOverrides
 from tq.worker.executors.recycling import RecyclingLimits
@@ -187,7 +188,7 @@ def run_once(
     ``metrics`` is the server that exports the metrics, if any.
     """
     if options.should_reload:
-        os.environ[reload.IS_RELOADING_VARIABLE] = "1"
+        os.environ[IS_RELOADING_VARIABLE] = "1"
     environ = dict(os.environ)
     # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)

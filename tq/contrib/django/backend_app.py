@@ -26,6 +26,7 @@ from tq.contrib.django.relay_watch import watch_relay
 from tq.contrib.django.task_encoding import UNMATCHED_CALL_HEADER, build_submit_options
 from tq.errors import ConfigError
 from tq.model.manifest import Manifest
+from tq.util.app_loading import IS_RELOADING_VARIABLE
 from tq.worker.handlers import Handlers
 
 T = TypeVar("T")
@@ -164,10 +165,11 @@ class DjangoApp(App):
 
     @property
     def handlers(self) -> Handlers:
-        # Submit-only installations lack the worker's dependencies.
-        from tq.contrib.django.watched_files import watch_if_reloading
+        if os.environ.get(IS_RELOADING_VARIABLE):
+            # Submit-only installations lack the worker's dependencies.
+            from tq.contrib.django.watched_files import watch_files
 
-        watch_if_reloading()  # The worker and each of its child processes read this property when they start.
+            watch_files()  # The worker and each of its child processes read this property when they start.
         self._adopt_imported()
         snapshot = Handlers()  # A running worker must not gain the tasks that are imported later.
         for handler in super().handlers:

@@ -1,6 +1,8 @@
-"""Clears Django's caches in a reloading worker when a template or translation changes, as ``runserver`` does.
+"""Makes a reloading worker use edited templates and translations, which Django caches.
 
-A restart would interrupt the tasks that write such files. Each child process has its own caches, so it also watches.
+A template only resets the loaders, because a restart would interrupt the tasks that write templates. Each child process
+has its own loaders, so it also watches. A translation restarts the worker, because Django cannot clear its catalogs
+without discarding the language of every running task.
 """
 
 from __future__ import annotations
@@ -16,57 +18,61 @@ from typing import Final
 from django.apps import apps
 from django.conf import settings
 from django.template.autoreload import reset_loaders
-from django.utils.translation import reloader, trans_real
+from django.template.library import InvalidTemplateLibrary
 
-from tq.worker.lifecycle.reload import IS_RELOADING_VARIABLE, POLL_S, file_fingerprint, is_installed
+from tq.util.warn_once import OnceLogger
+from tq.worker.lifecycle.reload import FILE_SOURCES, POLL_S, file_fingerprint, is_installed
 
 FILES_MAX: Final = 10_000  # Per directory tree, which is scanned twice per second.
 
 
-class CachedFiles:
-    """The state of the project's templates and translations at the latest check."""
+class TemplateWatch:
+    """The state of the project's templates at the latest check."""
 
     def __init__(self) -> None:
-        self._files = _scan()
+        self._files: set[tuple[str, object]] | None = None
+        self._failures = OnceLogger("tq.contrib.django")
+        self.check()
 
     def check(self) -> None:
-        """Clear the caches of the files that were added, edited or removed."""
-        previous, self._files = self._files, _scan()
-        suffixes = {Path(path).suffix for path, _fingerprint in previous ^ self._files}
-        if ".mo" in suffixes:
-            active = trans_real._active  # Django also discards this, and with it the language of every running task.
-            reloader.translation_file_changed(None, Path("django.mo"))
-            trans_real._active = active
-        if suffixes - {".mo"}:
-            reset_loaders()
+        """Reset the loaders if a template was added, edited or removed."""
+        try:
+            previous, self._files = self._files, {(path, file_fingerprint(path)) for path in list_templates()}
+            if previous not in (None, self._files):
+                reset_loaders()
+        # A reset can import the project's template tags. Any other error ends the thread with a traceback.
+        except (OSError, ImportError, SyntaxError, InvalidTemplateLibrary) as error:
+            self._failures.warn(
+                repr(error), "tq: cannot reload templates: %r. Restart the worker to use edited templates.", error
+            )
 
-    def watch(self) -> None:
+    def run(self) -> None:
         pause = threading.Event()
         while not pause.wait(POLL_S):
             self.check()
 
 
 @cache
-def watch_if_reloading() -> None:
-    """Start this process's watcher, if the process belongs to a reloading worker."""
-    if os.environ.get(IS_RELOADING_VARIABLE):
-        threading.Thread(target=CachedFiles().watch, name="tq-templates", daemon=True).start()
+def watch_files() -> None:
+    """Start watching in this process, which must belong to a reloading worker."""
+    FILE_SOURCES.add(list_translations)
+    threading.Thread(target=TemplateWatch().run, name="tq-templates", daemon=True).start()
 
 
-def list_cached_files() -> Iterator[str]:
-    """Yield the paths of the project's own templates and compiled translations."""
+def list_templates() -> Iterator[str]:
+    """Yield the paths of the project's own templates."""
     app_paths = [Path(config.path) for config in apps.get_app_configs()]
     template_paths = [Path(path) for engine in settings.TEMPLATES for path in engine.get("DIRS", ())]
     for directory in (*template_paths, *(path / name for path in app_paths for name in ("templates", "jinja2"))):
         # The project's root can be a template directory, but it also contains databases and logs.
         is_root = any(path.is_relative_to(os.path.abspath(directory)) for path in app_paths)
         yield from _list_files(directory, ".html" if is_root or (directory / "manage.py").exists() else "")
-    for directory in (*settings.LOCALE_PATHS, *(path / "locale" for path in app_paths)):
+
+
+def list_translations() -> Iterator[str]:
+    """Yield the paths of the project's own compiled translations."""
+    for directory in (*settings.LOCALE_PATHS, *(Path(config.path, "locale") for config in apps.get_app_configs())):
         yield from _list_files(directory, ".mo")
-
-
-def _scan() -> set[tuple[str, object]]:
-    return {(path, file_fingerprint(path)) for path in list_cached_files()}
 
 
 def _list_files(directory: Path, suffix: str) -> Iterator[str]:

@@ -3,7 +3,7 @@
 The worker drains and then replaces its program with ``exec``. Nothing of the old code remains, and the process ID stays
 the same. Files are polled for their modification time and size twice per second, which needs no library and works on
 every file system. The watched files are those of the imported modules, except the standard library, installed packages
-and tq.
+and tq, and the files in ``FILE_SOURCES``.
 
 If the code cannot be loaded, the worker logs the error and waits for the next change. It then also watches the code's
 directories, because a missing file may be created next.
@@ -29,8 +29,8 @@ from tq.worker.logger import get_log
 POLL_S: Final = 0.5
 _NOW_MS: Final = RealClock().wall_ms
 Fingerprint = object
-IS_RELOADING_VARIABLE: Final = "TQ_WORKER_IS_RELOADING"
-"""The environment variable that is set in a reloading worker and in its child processes."""
+FILE_SOURCES: Final[set[Callable[[], Iterable[str]]]] = set()
+"""Framework hooks that list more files to watch, such as translations."""
 
 
 def user_module_files(modules: Iterable[ModuleType] | None = None) -> set[str]:
@@ -142,12 +142,16 @@ def _list_python_files(directory: str) -> Fingerprint:
         return None
 
 
+def _list_watched_files() -> set[str]:
+    return user_module_files().union(*(source() for source in FILE_SOURCES))
+
+
 class FileWatcher(threading.Thread):
     """A thread that calls ``on_change`` once, with the path of the first file that changes."""
 
     def __init__(self, since_ms: int, on_change: Callable[[str], None]) -> None:
         super().__init__(name="tq-reload", daemon=True)
-        self._detector = ChangeDetector(since_ms)
+        self._detector = ChangeDetector(since_ms, _list_watched_files)
         self._on_change = on_change
         self._stopped = threading.Event()
 

@@ -1,21 +1,20 @@
 """Tests are warned about real brokers, and a reloading worker watches the files that Django caches."""
 
-import struct
 import warnings
 from contextlib import nullcontext, suppress
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.template.loader import render_to_string
 from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
-from django.utils import translation
 
 from tests.unit.contrib.django_site import BACKEND
 from tq import BrokerUnavailable, group
 from tq.contrib.django import app, on_commit, real_broker_warning
 from tq.contrib.django.framework import framework
-from tq.contrib.django.watched_files import CachedFiles, list_cached_files
+from tq.contrib.django.watched_files import TemplateWatch, list_templates, list_translations
 from tq.testing import inline
 
 
@@ -90,21 +89,20 @@ def test_templates_and_translations_are_watched_but_data_is_not(tmp_path, monkey
         LOCALE_PATHS=[tmp_path / "texts"],
         MEDIA_ROOT=tmp_path / "media",
     ):
-        assert set(list_cached_files()) == {str(tmp_path / name) for name in watched}
+        assert set(list_templates()) == {str(tmp_path / name) for name in watched if not name.endswith(".mo")}
+        assert set(list_translations()) == {str(tmp_path / name) for name in watched if name.endswith(".mo")}
 
 
-def test_edited_translation_is_reloaded_and_running_tasks_keep_their_language(tmp_path):
-    def compile_catalog(text):
-        catalog.write_bytes(struct.pack("<9I", 0x950412DE, 0, 1, 20, 28, 2, 36, len(text), 39) + b"Hi\0" + text + b"\0")
-
-    catalog = tmp_path / "de/LC_MESSAGES/django.mo"
-    catalog.parent.mkdir(parents=True)
-    compile_catalog(b"Hallo")
-    with override_settings(LOCALE_PATHS=[tmp_path]), translation.override("de"):
-        files = CachedFiles()
-        assert translation.gettext("Hi") == "Hallo"
-        compile_catalog(b"Guten Tag")
-        files.check()
-        assert translation.get_language() == "de"
-        translation.activate("de")
-        assert translation.gettext("Hi") == "Guten Tag"
+def test_failed_reload_of_templates_is_logged_once_and_later_edits_are_used(tmp_path, caplog):
+    engine = {"BACKEND": "django.template.backends.django.DjangoTemplates", "DIRS": [tmp_path]}
+    with override_settings(TEMPLATES=[engine | {"OPTIONS": {"builtins": ["missing_tags"]}}]):
+        watch = TemplateWatch()
+        for text in ("a", "old"):
+            (tmp_path / "mail.txt").write_text(text)
+            watch.check()
+    assert ["missing_tags" in message for message in caplog.messages] == [True]
+    with override_settings(TEMPLATES=[engine]):
+        assert render_to_string("mail.txt") == "old"
+        (tmp_path / "mail.txt").write_text("edited")
+        watch.check()
+        assert render_to_string("mail.txt") == "edited"
