@@ -136,6 +136,12 @@ def check_shop_in_production(terminal: Terminal) -> None:
         for order in orders:
             assert terminal.request(f"/orders/{order}/payment", b"") == {"status": "paid"}
 
+    def use_role(role: str) -> None:
+        """Give the following commands a restricted API key."""
+        with Client(brokers, timeout=WAIT_S) as admin:
+            name = f"{role}-{len(terminal.sandbox.processes)}"
+            terminal.environ["TQ_API_KEY"] = admin.create_key(name, role, queues=["default"]).key
+
     nodes = terminal.sandbox.brokers(3)
     terminal.environ["TQ_BROKERS"] = brokers = ",".join(node.address for node in nodes)
     gunicorn = f"gunicorn wsgi --bind {terminal.site}"
@@ -145,6 +151,7 @@ def check_shop_in_production(terminal: Terminal) -> None:
     orders = [terminal.request("/orders", b"email=ada@example.org")["order"] for _ in range(12)]
     pay(orders[:3])
     start_all(nodes, WAIT_S)
+    use_role("worker")
     old = terminal.start("worker", "python manage.py tq_worker", "session opened")
     eventually("the outbox is delivered", lambda: orders[2] in terminal.count_receipts(), old, WAIT_S)
 
@@ -155,11 +162,14 @@ def check_shop_in_production(terminal: Terminal) -> None:
     # The web server gets the new code first.
     terminal.edit("store/tasks.py", "def send_receipt(order)", "def send_receipt(order, language='en')")
     terminal.edit("store/views.py", "send_receipt.enqueue(order)", "send_receipt.enqueue(order, language='de')")
+    use_role("viewer")
     terminal.enter("tq replay manage.py", [])
     terminal.running["web"].stop()
+    use_role("app")
     terminal.enter(gunicorn, [])
     pay(orders[9:])
     eventually("the old worker has received a new call", lambda: "'language'" in old.log.read_text(), old, WAIT_S)
+    use_role("worker")
     new = terminal.start("worker", "tq worker manage.py", "session opened")
     assert old.stop() == 0
 
