@@ -155,7 +155,7 @@ class Signup(serializers.Serializer):
 
 
 def response_fields(error: Any) -> object:
-    return error.response.status_code, error.response.headers["Retry-After"]
+    return bool(error.response), error.response.status_code, error.response.headers["Retry-After"]
 
 
 # Each row has a call that fails, the class that users catch, and what they read from the error.

@@ -19,6 +19,7 @@ from tq.app.serialization.roundtrip import is_remote_stand_in
 from tq.errors import InvalidRequest, RemoteError
 
 _TYPE_MARKER: Final = "; type="
+TRUTH_VALUE: Final = "_is_true"  # The stored attribute of a placeholder that has the result of `bool(original)`.
 
 
 def encode(codec: Codec, value: Any, hint: Any = Any) -> tuple[str, bytes]:
@@ -113,7 +114,10 @@ class NotStored:
             raise AttributeError(name)
         self._reject_part(f".{name}" if self._is_partial else "")
 
-    __bool__ = __call__ = __contains__ = __getitem__ = __iter__ = __len__ = _reject
+    def __bool__(self) -> bool:
+        return bool(vars(self)[TRUTH_VALUE]) if TRUTH_VALUE in vars(self) else self._reject()
+
+    __call__ = __contains__ = __getitem__ = __iter__ = __len__ = _reject
 
 
 class NotStoredError(AttributeError):

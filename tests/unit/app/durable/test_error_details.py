@@ -176,6 +176,15 @@ def test_response_keeps_only_its_status_and_retry_after(retry_after: str | None)
             _ = each.response.text
 
 
+@pytest.mark.parametrize("is_true", [True, False], ids=["httpx", "requests"])
+def test_response_keeps_its_truth_value(is_true: bool) -> None:
+    cls = type("Response", (SimpleNamespace,), {"__bool__": lambda _this: is_true})
+    error = round_trip(ServiceError(response=cls(status_code=429, headers={}), other=cls()))
+    assert bool(error.response) is is_true
+    with pytest.raises(AttributeError, match="other"):
+        bool(error.other)
+
+
 @pytest.mark.parametrize("bases", [(ServiceError,), (KeyError,), (ConnectionError,), (ServiceError, TimeoutError)])
 def test_generated_class_becomes_a_remote_error_with_its_bases(bases: tuple[type, ...]) -> None:
     error = generated(generated(*bases, name="Between"))("gone")

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
+from tq.app.durable.serialization import TRUTH_VALUE
+
 _RETRY_HEADERS: Final = ("retry-after",)
 
 
@@ -104,7 +106,8 @@ def _response_excerpt(response: Any) -> Excerpt | None:
         return None
     lowered = {str(name).lower(): value for name, value in headers.items()}
     kept = {name: str(lowered[name]) if name in lowered else None for name in _RETRY_HEADERS}
-    return Excerpt(response, {"status_code": status, "headers": HeaderExcerpt(kept)})
+    # Handlers often test `if error.response` before they read the status.
+    return Excerpt(response, {"status_code": status, "headers": HeaderExcerpt(kept), TRUTH_VALUE: bool(response)})
 
 
 def _is_instance(value: Any, module: str, class_name: str) -> bool:
