@@ -50,7 +50,7 @@ def surface(code: Path | None) -> tuple[Surface, Surface]:
     script = Path(__file__).with_name("surface.py")
     process = subprocess.run(
         [sys.executable, "-P", str(script)], env={} if code is None else {"PYTHONPATH": str(code)},
-        capture_output=True, check=False, timeout=60,
+        capture_output=True, check=False, timeout=240,  # It compiles a whole release, and imports every integration.
     )  # fmt: skip
     assert process.returncode == 0, process.stderr.decode()
     offered, required = json.loads(process.stdout)
