@@ -30,10 +30,15 @@ PATHS = (
     # The errors and values of libraries that CI does not install.
     "tests/integration/libraries/",
     # Long tests whose subject another test in CI covers.
+    "tests/integration/cluster/frameworks/test_django_guide.py",
+    "tests/integration/cluster/manual/test_multi_tenant_deploy.py",
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
     "tests/integration/cluster/workers/test_crashing_backlog.py",
+    "tests/integration/language_models/test_large_document.py",
     "tests/integration/upgrade/test_cleanup.py",
+    "tests/integration/upgrade/test_upgrade_guide.py",
+    "tests/simulation/cluster/test_verify.py::test_more_nodes",
     "tests/integration/upgrade/test_step_errors.py",
     "tests/system/powerloss/test_small_disk.py",
     # An upgrade from an older release that has no parameter for it.
