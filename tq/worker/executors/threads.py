@@ -81,7 +81,7 @@ class ThreadExecutor:
         if thread is None:
             return
         if thread.ident is not None and is_committing(thread.ident):
-            with suppress(RuntimeError):  # The event loop waits for the commit only if no thread can start.
+            with suppress(RuntimeError):  # If no thread can start, the event loop waits for the commit.
                 threading.Thread(target=thread.interrupt, args=[attempt], name="tq-interrupt", daemon=True).start()
                 return
         thread.interrupt(attempt)
