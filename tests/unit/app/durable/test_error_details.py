@@ -323,6 +323,15 @@ def test_plain_task_keeps_the_attributes_of_a_masked_object(error: Exception, ob
     assert observe(catch_around_step(error, is_durable=False).copies[0]) == expected
 
 
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
+    error = HTTPError("/", 404, "", message_from_string(f"Set-Cookie: id={TOKEN}\nX-Id: 7"), None)
+    headers = catch_around_step(error, is_durable=False).copies[0].headers
+    headers["X-Try"] = "1"
+    assert duplicate(headers) == {"Set-Cookie": "***", "X-Id": "7", "X-Try": "1"}
+    assert duplicate(headers)["x-id"] == "7"
+
+
 def test_container_with_stored_text_can_be_passed_to_a_step() -> None:
     reported = []
 

@@ -12,7 +12,7 @@ from typing import Any
 from tq.app.durable.errors.credentials import mask_value
 from tq.app.durable.errors.libraries import native_fields
 from tq.app.durable.errors.packed import args_and_attributes
-from tq.app.durable.errors.stand_ins import Fields
+from tq.app.durable.errors.stand_ins import Fields, Headers, MessageHeaders
 from tq.app.durable.serialization import NotStored
 from tq.util.credential_headers import mask_headers
 from tq.verdicts import parts_of
@@ -67,10 +67,11 @@ def _with_attributes(stored: Any, original: Any) -> Any:
     cls: Any = type(stored)
     if not isinstance(stored, (dict, str)) or cls in (type(original), Fields) or isinstance(original, str):
         return stored
+    base = next(base for base in (MessageHeaders, Headers, dict, str) if isinstance(stored, base))
     members = {
         # Copying and serializing must find only the masked value.
         "__getattr__": lambda _this, name: getattr(stored if name.startswith("_") else original, name),
-        "__reduce_ex__": lambda _this, _protocol: (dict if isinstance(stored, dict) else str, (stored,)),
+        "__reduce_ex__": lambda this, _protocol: (base, (stored if base is str else dict(this),)),
     }
     return type(cls.__name__, (cls,), members)(stored)
 
