@@ -3,7 +3,7 @@
 The worker drains and then replaces its program with ``exec``. Nothing of the old code remains, and the process ID stays
 the same. Files are polled for their modification time and size twice per second, which needs no library and works on
 every file system. The watched files are those of the imported modules, except the standard library, installed packages
-and tq, and the files in ``FILE_SOURCES``.
+and tq. The files in ``FILE_SOURCES`` are compared by content instead.
 
 If the code cannot be loaded, the worker logs the error and waits for the next change. It then also watches the code's
 directories, because a missing file may be created next.
@@ -16,7 +16,10 @@ import sys
 import sysconfig
 import threading
 import traceback
+import zlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from pathlib import Path
 from types import ModuleType
 from typing import Final, NoReturn
 
@@ -30,7 +33,7 @@ POLL_S: Final = 0.5
 _NOW_MS: Final = RealClock().wall_ms
 Fingerprint = object
 FILE_SOURCES: Final[set[Callable[[], Iterable[str]]]] = set()
-"""Framework hooks that list more files to watch, such as translations."""
+"""Framework hooks that list generated files to watch, such as compiled translations."""
 
 
 def user_module_files(modules: Iterable[ModuleType] | None = None) -> set[str]:
@@ -142,8 +145,17 @@ def _list_python_files(directory: str) -> Fingerprint:
         return None
 
 
-def _list_watched_files() -> set[str]:
-    return user_module_files().union(*(source() for source in FILE_SOURCES))
+def _scan_generated_files() -> set[tuple[str, int | None]]:
+    """Return each file's path and checksum. An app may rewrite these files whenever it starts or runs a task."""
+    return {(path, _checksum(path, file_fingerprint(path))) for source in FILE_SOURCES for path in source()}
+
+
+@lru_cache(maxsize=4096)
+def _checksum(path: str, _cache_key: Fingerprint) -> int | None:
+    try:
+        return zlib.crc32(Path(path).read_bytes())
+    except OSError:
+        return None
 
 
 class FileWatcher(threading.Thread):
@@ -151,16 +163,22 @@ class FileWatcher(threading.Thread):
 
     def __init__(self, since_ms: int, on_change: Callable[[str], None]) -> None:
         super().__init__(name="tq-reload", daemon=True)
-        self._detector = ChangeDetector(since_ms, _list_watched_files)
+        self._detector = ChangeDetector(since_ms)
+        self._generated_files = _scan_generated_files()
         self._on_change = on_change
         self._stopped = threading.Event()
 
     def stop(self) -> None:
         self._stopped.set()
 
+    def poll(self) -> str | None:
+        """Return the path of a changed file, or None."""
+        changes = self._generated_files ^ _scan_generated_files()
+        return self._detector.poll() or next((path for path, _ in changes), None)
+
     def run(self) -> None:
         while not self._stopped.wait(POLL_S):
-            path = self._detector.poll()
+            path = self.poll()
             if path is not None:
                 self._on_change(path)
                 return

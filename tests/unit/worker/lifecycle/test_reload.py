@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 import traceback
 import types
 from pathlib import Path
@@ -65,6 +66,25 @@ def test_change_in_mtime_size_or_existence_is_detected(tmp_path: Path) -> None:
     detector = ChangeDetector(NOW_MS, lambda: {str(path)})
     path.unlink()
     assert detector.poll() == str(path)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_change"),
+    [("old", "old", False), ("old", "new", True), (None, "new", True), ("old", None, True)],
+)
+def test_generated_file_changes_only_with_its_content(tmp_path, monkeypatch, before, after, is_change) -> None:
+    monkeypatch.setattr("tq.worker.lifecycle.reload.FILE_SOURCES", {lambda: map(str, tmp_path.iterdir())})
+    path = tmp_path / "django.mo"
+    loading_since_ms = time.time_ns() // 1_000_000 - 10
+    if before:
+        write(path, before, (loading_since_ms + 1) * 1_000_000)
+    watcher = FileWatcher(loading_since_ms, lambda path: None)
+    assert watcher.poll() is None
+    if after:
+        write(path, after, 1)
+    else:
+        path.unlink()
+    assert watcher.poll() == (str(path) if is_change else None)
 
 
 def test_modules_imported_later_are_watched(tmp_path: Path) -> None:
