@@ -29,12 +29,13 @@ SERVICES = [
 BROKERS = ("broker1", "broker2", "broker3")
 IMAGE = "localhost/tq-test-composed"
 TASKS = 200
+# After a container has stopped, Podman's DNS server is sometimes unreachable for about 30 seconds.
 CLIENT = f"""
 from tq import Client
-with Client() as client:
+with Client(timeout=90) as client:
     for number in range({TASKS}):
         task = client.submit("echo", str(number).encode())
-        assert client.wait(task.id, timeout=60).result == str(number).encode()
+        assert client.wait(task.id, timeout=90).result == str(number).encode()
         print(number, flush=True)
 """
 
@@ -133,7 +134,6 @@ def test_client_survives_leader_crash(composition: Composition) -> None:
         composition.kill(leader)
         assert client.stdout.read().split()[-1] == str(TASKS - 1)
     assert client.returncode == 0
-    # After a container has stopped, Podman's DNS server is sometimes unreachable for about 30 seconds.
     composition.eventually("another node is the leader", lambda: composition.leader() != leader)
     composition.start(leader)
     composition.eventually("the node has rejoined", lambda: composition.status()["may_lose"] == 1)
