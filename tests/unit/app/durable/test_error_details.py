@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from email import message_from_string
 from functools import reduce
+from operator import methodcaller
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from urllib.error import HTTPError
 from zoneinfo import ZoneInfo
 
 import pytest
+from requests.structures import CaseInsensitiveDict
 
 from tests.support.step_errors import catch_around_step
 from tq import App, JsonCodec, RemoteError, Retry, TaskFailed, step
@@ -330,6 +332,29 @@ def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
     headers["X-Try"] = "1"
     assert duplicate(headers) == {"Set-Cookie": "***", "X-Id": "7", "X-Try": "1"}
     assert duplicate(headers)["x-id"] == "7"
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+@pytest.mark.parametrize(
+    "edit",
+    [
+        methodcaller("__setitem__", "x-id", "8"),
+        methodcaller("__delitem__", "x-id"),
+        methodcaller("pop", "x-id"),
+        methodcaller("pop", "absent", None),
+        methodcaller("setdefault", "x-id", "8"),
+        methodcaller("update", {"x-id": "8"}, other="1"),
+    ],
+    ids=repr,
+)
+def test_edit_of_headers_ignores_case_as_the_original_does(edit, is_durable) -> None:
+    def observe(headers):
+        edited = headers.copy()
+        return edit(edited), edited.get("X-ID"), len(edited), headers["x-id"]
+
+    error: Any = ServiceError(headers=CaseInsensitiveDict({"Set-Cookie": f"id={TOKEN}", "X-Id": "7"}))
+    expected = observe(error.headers)
+    assert [observe(e.headers) for e in catch_around_step(error, is_durable=is_durable).copies] == [expected] * 2
 
 
 def test_container_with_stored_text_can_be_passed_to_a_step() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from functools import lru_cache
 from types import new_class
@@ -54,11 +55,30 @@ class Headers(dict[str, Any]):
     def __getitem__(self, name: str) -> Any:
         return super().__getitem__(self._spelling_of(name))
 
+    def __setitem__(self, name: str, value: Any) -> None:
+        super().__setitem__(self._spelling_of(name), value)
+
+    def __delitem__(self, name: str) -> None:
+        super().__delitem__(self._spelling_of(name))
+
     def __contains__(self, name: object) -> bool:
         return super().__contains__(self._spelling_of(name))
 
     def get(self, name: str, default: Any = None) -> Any:
         return super().get(self._spelling_of(name), default)
+
+    def pop(self, name: str, *default: Any) -> Any:
+        return super().pop(self._spelling_of(name), *default)
+
+    def setdefault(self, name: str, default: Any = None) -> Any:
+        return super().setdefault(self._spelling_of(name), default)
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        for name, value in dict(*args, **kwargs).items():
+            self[name] = value
+
+    def copy(self) -> Headers:
+        return copy.copy(self)
 
     def _spelling_of(self, name: Any) -> Any:
         return next((key for key in self if key.lower() == str(name).lower()), name)
