@@ -327,7 +327,7 @@ def test_plain_task_keeps_the_attributes_of_a_masked_object(error: Exception, ob
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
 def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
-    error = HTTPError("/", 404, "", message_from_string(f"Set-Cookie: id={TOKEN}\nX-Id: 7"), None)
+    error = ServiceError(headers=CaseInsensitiveDict({"Set-Cookie": f"id={TOKEN}", "X-Id": "7"}))
     headers = catch_around_step(error, is_durable=False).copies[0].headers
     headers["X-Try"] = "1"
     assert duplicate(headers) == {"Set-Cookie": "***", "X-Id": "7", "X-Try": "1"}
