@@ -192,7 +192,8 @@ def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: by
         return
     # `revoke` cannot cancel a message that is sent later, such as a retry. Such a message has a different ID in tq.
     if request.id != context.id and is_revoked(request.id):
-        record_ending(app, Ending(context.id, payload, "cancelled", was_delivered=False), get_node_name())
+        ending = Ending(context.id, payload, "cancelled", was_delivered=False, was_discarded=True)
+        record_ending(app, ending, get_node_name())
         return
     signals.task_received.send(sender=task, request=request)
     hard, soft = request.time_limits
