@@ -350,11 +350,17 @@ def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
 def test_edit_of_headers_ignores_case_as_the_original_does(edit, is_durable) -> None:
     def observe(headers):
         edited = headers.copy()
-        return edit(edited), edited.get("X-ID"), len(edited), headers["x-id"]
+        return edit(edited), edited.get("X-ID"), list(edited), headers["x-id"]
 
-    error: Any = ServiceError(headers=CaseInsensitiveDict({"Set-Cookie": f"id={TOKEN}", "X-Id": "7"}))
+    error: Any = ServiceError(headers=CaseInsensitiveDict({"X-Id": "7", "Set-Cookie": f"id={TOKEN}"}))
     expected = observe(error.headers)
     assert [observe(e.headers) for e in catch_around_step(error, is_durable=is_durable).copies] == [expected] * 2
+
+
+def test_deleting_an_absent_header_of_a_message_does_nothing() -> None:
+    for error in catch_around_step(ServiceError(headers=message_from_string("X-Id: 7"))).copies:
+        del error.headers["absent"]
+        assert list(error.headers) == ["X-Id"]
 
 
 def test_container_with_stored_text_can_be_passed_to_a_step() -> None:

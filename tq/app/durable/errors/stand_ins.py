@@ -56,7 +56,11 @@ class Headers(dict[str, Any]):
         return super().__getitem__(self._spelling_of(name))
 
     def __setitem__(self, name: str, value: Any) -> None:
-        super().__setitem__(self._spelling_of(name), value)
+        if (previous := self._spelling_of(name)) != name:  # As in requests, the entry takes the new spelling in place.
+            entries = [(name if key == previous else key, item) for key, item in self.items()]
+            self.clear()
+            super().update(entries)
+        super().__setitem__(name, value)
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(self._spelling_of(name))
@@ -85,10 +89,13 @@ class Headers(dict[str, Any]):
 
 
 class MessageHeaders(Headers):
-    """The headers of urllib's ``HTTPError``, which returns None for an absent header."""
+    """The headers of urllib's ``HTTPError``, for which reading or deleting an absent header is no error."""
 
     def __missing__(self, name: str) -> None:
         return None
+
+    def __delitem__(self, name: str) -> None:
+        self.pop(name, None)
 
 
 class SomeHeaders(NotStored):
