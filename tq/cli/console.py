@@ -6,13 +6,13 @@ never causes an error. Output to a standard stream that was closed (``>&-``) is 
 
 from __future__ import annotations
 
+import atexit
 import codecs
 import os
 import re
 import shutil
 import sys
 import textwrap
-from contextlib import suppress
 from typing import Any, Final
 
 import typer
@@ -107,8 +107,11 @@ def print_message(text: str) -> None:
     text = sanitize(text)
     if sys.stderr.isatty():
         text = wrap_text(text, shutil.get_terminal_size()[0])
-    with suppress(OSError):  # A failure to write a message must not abort the command.
+    try:
         echo(text, err=True)
+    except OSError:  # A failure to write a message must neither abort the command nor change its exit code.
+        atexit.unregister(close_output)
+        atexit.register(close_output, 2)
 
 
 def escape_line(text: str) -> str:
@@ -146,6 +149,6 @@ def is_output_error(error: OSError) -> bool:
     return trace is not None and trace.tb_frame.f_code in _WRITERS
 
 
-def close_output() -> None:
-    """Redirect standard output to /dev/null, so that flushing it at exit cannot fail again."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+def close_output(descriptor: int = 1) -> None:
+    """Redirect standard output or error to /dev/null, so that flushing it at exit cannot fail again."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)

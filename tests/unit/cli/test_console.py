@@ -79,7 +79,9 @@ def test_closed_stream_does_not_fail_the_command(closed: str, tmp_path: Path) ->
 
 @pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")
-def test_unwritable_stderr_does_not_change_the_exit_code() -> None:
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_unwritable_stderr_does_not_change_the_exit_code(unbuffered, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
     done = subprocess.run(
         ["sh", "-c", f"{program} status 01a2 --brokers 127.0.0.1:1 2>/dev/full"], capture_output=True, timeout=60
