@@ -99,7 +99,7 @@ test-slow: $(INSTALLED) $(INSTALLED_SDKS)  ## run the slow unit tests, simulatio
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
 	$(PYTEST) --numprocesses=3 $(if $(QUICK),$(QUICK_WORKER_TESTS),$(WORKER_TESTS)) $(RETRY_FAILED)
 
-test-compat: $(INSTALLED)  ## run the previous release's own tests against the current code [QUICK=1]
+test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS))  ## run the previous release's own tests against the current code [QUICK=1]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
