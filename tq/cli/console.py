@@ -110,7 +110,7 @@ def print_message(text: str) -> None:
     try:
         echo(text, err=True)
     except OSError:  # A failure to write a message must neither abort the command nor change its exit code.
-        atexit.unregister(close_output)
+        atexit.unregister(close_output)  # Repeated failures must not accumulate exit handlers.
         atexit.register(close_output, 2)
 
 
