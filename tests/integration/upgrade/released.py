@@ -45,7 +45,9 @@ FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True, has_worker_me
 SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.7.0: crash suspects, repair of corrupt nodes
 SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH]
+# 0.8.0: `wait_for_cleanup`
+EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH]
 PREVIOUS = RELEASES[-1]
 
 
