@@ -16,7 +16,7 @@ from tq.errors import TqError
 
 APP_OPTIONS: Final = frozenset({
     "brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "unreachable_timeout", "reach",
-    "codec", "middleware", "worker_middleware", "publish_options", "runtime",
+    "codec", "middleware", "worker_middleware", "publish_options", "runtime", "edition",
 })  # fmt: skip
 BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "submit_on_commit", "deduplicate_replays", "task"}
 
