@@ -101,11 +101,17 @@ nav:
       - docs/reference/consistency.md
       - docs/reference/glossary.md
   - Releases:
-      - docs/releases/changelog.md
       - docs/releases/upgrading.md
-      - docs/releases/earlier-upgrades.md
       - docs/releases/compatibility.md
-      - docs/releases/renamed-log-events.md
+      - docs/releases/0.9.0.md
+      - docs/releases/0.8.0.md
+      - docs/releases/0.7.0.md
+      - docs/releases/0.6.0.md
+      - docs/releases/0.5.0.md
+      - docs/releases/0.4.0.md
+      - docs/releases/0.3.0.md
+      - docs/releases/0.2.0.md
+      - docs/releases/0.1.0.md
   - Internals:
       - docs/internals/architecture.md
       - docs/internals/raft.md

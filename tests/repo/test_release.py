@@ -11,25 +11,25 @@ from tq.protocol.messages import PROTOCOL_VERSION
 from tq.statemachine.log_formats import FORMAT
 from tq.store.store import STORE_FORMAT
 
-CHANGELOG = "# Changelog\n\n## 0.3.0 - unreleased\n\n## 0.2.0 - 2026-12-22\n"
+RELEASES = ROOT / "docs" / "releases"
+NOTES = "# 0.2.0 - 2026-12-22\n"
 
 
 def test_dirty_tree_or_undated_version_is_rejected() -> None:
-    assert refusal("0.2.0", CHANGELOG, "") is None
-    assert "tq/app.py" in (refusal("0.2.0", CHANGELOG, " M tq/app.py\n") or "")
-    for version in ("0.3.0", "0.4.0", "0.2", "0.2.0.1"):
-        assert f"does not name {version} " in (refusal(version, CHANGELOG, "") or "")
+    assert refusal("0.2.0", NOTES, "") is None
+    assert "tq/app.py" in (refusal("0.2.0", NOTES, " M tq/app.py\n") or "")
+    assert "does not name 0.3.0 " in (refusal("0.3.0", "# 0.3.0 - unreleased\n", "") or "")
+    for version in ("0.4.0", "0.2", "0.2.0.1"):
+        assert f"does not name {version} " in (refusal(version, NOTES, "") or "")
 
 
-def test_changelog_matches_the_version_and_formats() -> None:
+def test_release_pages_match_the_version_and_formats() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    headings = re.findall(
-        r"^## (\d\S*) - ", (ROOT / "docs" / "releases" / "changelog.md").read_text("utf-8"), re.MULTILINE
-    )
-    rows = re.findall(
-        r"^\| (\d\S*) \|(.*)\|$", (ROOT / "docs" / "releases" / "compatibility.md").read_text("utf-8"), re.MULTILINE
-    )
-    assert [release for release, _formats in rows] == headings
+    pages = sorted(RELEASES.glob("[0-9]*.md"), key=lambda page: [*map(int, page.stem.split("."))], reverse=True)
+    for page in pages:
+        assert page.read_text("utf-8").startswith(f"# {page.stem} - ")
+    rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (RELEASES / "compatibility.md").read_text("utf-8"), re.MULTILINE)
+    assert [release for release, _formats in rows] == [page.stem for page in pages]
     release, formats = rows[0]
     assert release == version
     assert [*map(int, formats.split("|"))] == [FORMAT, STORE_FORMAT, backup_file.FORMAT, PROTOCOL_VERSION]

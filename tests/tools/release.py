@@ -1,6 +1,6 @@
 """Builds the release archives into dist/ and tests them in clean environments. Run it with ``make release``.
 
-A release needs a clean working tree and a dated changelog entry. Each archive is installed into a new virtual
+A release needs a clean working tree and a dated release page. Each archive is installed into a new virtual
 environment for every supported Python version, and runs a task that tq-client submits from another environment.
 The worker and durable execution tests also run with each version, followed by the tests that CI leaves out.
 SHA256SUMS is written last, so its absence means that something failed.
@@ -38,12 +38,12 @@ def add(a: int, b: int) -> int:
 USE = "from tasks import add; print(add.submit(20, 22).result(timeout=60))"
 
 
-def refusal(version: str, changelog: str, changed: str) -> str | None:
+def refusal(version: str, notes: str, changed: str) -> str | None:
     """Return the reason why the release must be rejected, or None. ``changed`` is the output of ``git status``."""
     if changed:
         return f"the tree is changed; commit first:\n{changed.rstrip()}"
-    if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):
-        return f'docs/releases/changelog.md does not name {version} with its day: "## {version} - YYYY-MM-DD"'
+    if not re.search(rf"^# {re.escape(version)} - \d{{4}}-\d\d-\d\d$", notes, re.MULTILINE):
+        return f'docs/releases/{version}.md does not name {version} with its day: "# {version} - YYYY-MM-DD"'
     return None
 
 
@@ -116,8 +116,8 @@ def run_worker_tests(python: Path) -> None:
 
 def main() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    changelog = (ROOT / "docs" / "releases" / "changelog.md").read_text("utf-8")
-    reason = refusal(version, changelog, run("git", "status", "--porcelain"))
+    notes = (ROOT / "docs" / "releases" / f"{version}.md").read_text("utf-8")
+    reason = refusal(version, notes, run("git", "status", "--porcelain"))
     if reason:
         sys.exit(f"no release: {reason}")
     pythons = [find_python(python_version) for python_version in supported_pythons()]

@@ -231,8 +231,7 @@ class RetentionSection:
     finished_keep_bytes: int = _setting(
         0,
         "The maximum total size of the completed, cancelled, expired and skipped tasks to keep, or 0 for no limit.",
-        "The oldest are purged first. See [what the limit counts](lifecycle.md#limiting-retention-by-size). It takes "
-        "effect once every node runs 0.5.0 or later, and then prevents a downgrade to 0.4.0.",
+        "The oldest are purged first. See [what the limit counts](lifecycle.md#limiting-retention-by-size).",
         validator=Between(0, limits.FINISHED_KEEP_BYTES_MAX),
     )
     dead_keep_ms: int = _setting(

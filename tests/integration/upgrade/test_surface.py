@@ -43,7 +43,7 @@ RELEASED_BREAKS = {
     "gRPC tq.v1.Tq.CompleteTask": {"returns .tq.v1.State"},
     "gRPC tq.v1.Tq.CompletePromise": {"returns .tq.v1.State"},
 }  # fmt: skip
-"""Later releases depend on these changes, which the upgrade notes in the changelog describe. Do not add any."""
+"""Later releases depend on these changes, which the release notes describe. Do not add any."""
 
 
 def surface(code: Path | None) -> tuple[Surface, Surface]:

@@ -41,8 +41,8 @@ def compact(
     with tq cluster roll. The command needs as much free space as the data that remains in the store. If it fails or is
     killed, the node keeps all of its data and can start as usual.
 
-    The command verifies every row. Once the cluster can no longer be downgraded to 0.5.0, it also adds row checksums to
-    a store that has none.
+    The command verifies every row. It also adds row checksums to a store that has none, unless that would prevent a
+    downgrade that is still possible.
 
     Example: tq compact --config n1.toml
     """
