@@ -23,7 +23,7 @@ TASKS = {
         "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
     },
 }  # fmt: skip
-TASKS["e62c233f"] = TASKS["59c438d4"] = TASKS["cd9c1515"] = TASKS["98f96599"]
+TASKS["aba00450"] = TASKS["e62c233f"] = TASKS["59c438d4"] = TASKS["cd9c1515"] = TASKS["98f96599"]
 
 
 def test_every_backup_has_expected_counts() -> None:
