@@ -23,7 +23,8 @@ from tq.app.durable.step_keys import dump_canonical_json
 from tq.app.serialization.codecs import JSON, Hints, JsonCodec
 from tq.errors import InvalidRequest
 
-JSON_CODEC: Final = JsonCodec(store_defaults=False)  # Keys do not depend on that option, and never cause its warning.
+# Keys do not depend on these options, and never cause their warnings.
+JSON_CODEC: Final = JsonCodec(store_defaults=False, tag_unions=False)
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 

@@ -11,13 +11,14 @@ repeat it, so that workers of all releases find the record and compute the same 
 | Randomized        | Sealed hash of the values  | None                       |
 
 Any custom codec may be a cipher, so the hash of its values is always sealed (``history_secrets.py``). Values are
-encoded without ``store_defaults`` for these hashes, so that the option can change while tasks are unfinished.
+encoded without the options of ``JsonCodec`` for these hashes, so that those can change while tasks are unfinished.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tq.app.definition import TaskCall
@@ -26,8 +27,8 @@ from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, encode_coercing
-from tq.app.serialization.custom_codecs import guarded, is_default, may_store_defaults
-from tq.app.serialization.model_defaults import force_store_defaults
+from tq.app.serialization.custom_codecs import guarded, is_default, may_differ_from_key_form
+from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, force_options
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
 
@@ -175,14 +176,14 @@ class Fingerprinter:
 
 
 def _encode_for_key(codec: Codec, value: Any, hint: Any, sent: bytes | None) -> bytes:
-    """Return the codec's output without ``store_defaults``. ``sent`` is its ordinary output, if that is known."""
-    if sent is not None and not may_store_defaults(codec, value):
+    """Return the codec's output without the options of ``JsonCodec``. ``sent`` is its ordinary output, if known."""
+    if sent is not None and not may_differ_from_key_form(codec, value, hint):
         return sent
-    try:
-        with force_store_defaults(False):
+    # Some models can be sent only with an option, so no history has another key for them.
+    for options in (KEY_FORM, KEY_FORM_WITH_DEFAULTS):
+        with force_options(options), suppress(InvalidRequest):
             return encode_coercing(guarded(codec), value, hint)[1]
-    except InvalidRequest:  # Some models can be sent only with the option, so no history has another key for them.
-        return encode_coercing(guarded(codec), value, hint)[1]
+    return encode_coercing(guarded(codec), value, hint)[1]
 
 
 def fingerprint_nodes(nodes: Nodes, combine: Combine) -> Fingerprint:

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from tq.app.serialization.converters import Converter
 from tq.app.serialization.error_text import format_location
+from tq.app.serialization.json_options import KEY_FORM, JsonOptions
 from tq.app.serialization.json_values import ConversionError, Problem, find_problem
 from tq.app.serialization.resolve_field_types import UnresolvedTypeError
 from tq.app.serialization.typed_json import build_converter
@@ -99,22 +100,31 @@ class JsonCodec:
         store_defaults: Whether to send the values that a Pydantic model's default factories have generated. Use True if
             you send models: generated values then arrive unchanged, and other unset fields stay unset. By default,
             neither is guaranteed, and tq logs one warning for each affected model. False only silences that warning.
+        tag_unions: Whether to write which member of a union a value is, so that it keeps its class or is rejected if a
+            deploy changes the union. A model's ``Literal`` fields with one value then always arrive as set. By default,
+            tq logs a warning if two classes of a union accept the same JSON. False only silences that warning.
 
     Raises:
-        ConfigError: ``store_defaults`` is not True, False or None.
+        ConfigError: An option is not True, False or None.
     """
 
-    def __init__(self, *, store_defaults: bool | None = None) -> None:
-        if store_defaults is not None and type(store_defaults) is not bool:
-            raise ConfigError(f"`store_defaults` must be True, False or None, not {store_defaults!r}")
-        self._store_defaults = store_defaults
+    def __init__(self, *, store_defaults: bool | None = None, tag_unions: bool | None = None) -> None:
+        self._options = JsonOptions(store_defaults, tag_unions)
+        for name, option in self._options._asdict().items():
+            if option is not None and type(option) is not bool:
+                raise ConfigError(f"`{name}` must be True, False or None, not {option!r}")
         self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
-        self._result_converters = ConverterCache(store_defaults)
+        self._result_converters = ConverterCache(self._options)
 
     @property
     def store_defaults(self) -> bool | None:
         """The option that was passed to the constructor."""
-        return self._store_defaults
+        return self._options.store_defaults
+
+    @property
+    def tag_unions(self) -> bool | None:
+        """The option that was passed to the constructor."""
+        return self._options.tag_unions
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -189,7 +199,7 @@ class JsonCodec:
             for name, value in arguments.items():
                 converter = converters.get(name)
                 if converter is None:
-                    converter = converters[name] = build_converter(hints.get(name, Any), self._store_defaults)
+                    converter = converters[name] = build_converter(hints.get(name, Any), self._options)
                 json_arguments[name] = (
                     value if value.__class__ in converter.passthrough_types else converter.to_json(value)
                 )
@@ -226,7 +236,7 @@ class JsonCodec:
                 if converter is None:
                     if name not in hints:
                         continue
-                    converter = converters[name] = build_converter(hints[name], self._store_defaults)
+                    converter = converters[name] = build_converter(hints[name], self._options)
                 # Values of the `passthrough_types` need no conversion.
                 if value.__class__ not in converter.passthrough_types:
                     arguments[name] = converter.from_json(value)
@@ -256,8 +266,8 @@ class JsonCodec:
 class ConverterCache:
     """The converters of recently used type hints."""
 
-    def __init__(self, store_defaults: bool | None = False) -> None:
-        self._store_defaults = store_defaults
+    def __init__(self, options: JsonOptions = KEY_FORM) -> None:
+        self._options = options
         self._entries: dict[Hashable, tuple[Any, Converter]] = {}  # Holding the hint keeps its key unique.
 
     def get(self, hint: Any) -> Converter:
@@ -265,7 +275,7 @@ class ConverterCache:
         cached = self._entries.get(key)
         if cached is None:
             _clear_if_full(self._entries)
-            cached = self._entries[key] = (hint, build_converter(hint, self._store_defaults))
+            cached = self._entries[key] = (hint, build_converter(hint, self._options))
         return cached[1]
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from tq.app.serialization.codecs import Codec, ConverterCache, Hints
-from tq.app.serialization.converters import UntypedConverter
+from tq.app.serialization.converters import Converter, UntypedConverter
 from tq.app.serialization.json_values import ConversionError, call_converter
 from tq.app.serialization.library_values import coerce_dict
 from tq.errors import InvalidRequest
@@ -44,10 +44,18 @@ def coerce(value: Any, hint: Any) -> Any:
     if hint.__class__ is Hints:
         return coerce_dict(value, value, (coerce(item, hint.get(name, Any)) for name, item in value.items()))
     try:
-        converter = _CONVERTERS.get(hint)
-    except ConversionError:  # Steps and custom codecs allow types that have no JSON form.
-        converter = UntypedConverter()
-    try:
-        return call_converter(converter.coerce, value)
+        return call_converter(_converter_for(hint).coerce, value)
     except (ConversionError, RecursionError):  # The caller reports why the original value was rejected.
         return value
+
+
+def has_user_class(hint: Any) -> bool:
+    """Return whether a type, or one of a function's parameter types, contains a class such as a dataclass or enum."""
+    return any(map(has_user_class, hint.values())) if hint.__class__ is Hints else _converter_for(hint).has_user_class
+
+
+def _converter_for(hint: Any) -> Converter:
+    try:
+        return _CONVERTERS.get(hint)
+    except ConversionError:  # Steps and custom codecs allow types that have no JSON form.
+        return UntypedConverter()

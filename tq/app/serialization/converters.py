@@ -20,17 +20,12 @@ from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, js
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields, to_standard
-from tq.app.serialization.model_defaults import FORCED_STORE_DEFAULTS, DefaultsCheck, dump_with_defaults
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.passive_classes import is_passive_dataclass
-from tq.app.serialization.pydantic_models import dump_model, load_model
 from tq.app.serialization.roundtrip import find_difference
+from tq.app.serialization.tags import ENTRIES_TAG, untag
 
 NONE: Final = type(None)
-TAG_PREFIX: Final = "tq:"
-"""The prefix of the only key in a tagged object, which represents a value that JSON lacks or that would be ambiguous.
-"""
-ENTRIES_TAG: Final = TAG_PREFIX + "entries"
 SCALAR_TYPES: Final = (str, int, float, bool, NONE)
 _ONLY_STR: Final = frozenset({str})
 _ONLY_LIST: Final = frozenset({list})
@@ -43,10 +38,14 @@ class Converter:
     Attributes:
         passthrough_types: Values of exactly these classes need no conversion in either direction.
         verifies_round_trip: Whether ``to_json`` already checks that the value deserializes unchanged.
+        family: ``dict``, ``list`` or ``Enum``. Two members of a union can be confused if they have the same family.
+        has_user_class: Whether a value can be or contain a dataclass, attrs class, model, named tuple or enum member.
     """
 
     passthrough_types: frozenset[type] = frozenset()
     verifies_round_trip = False
+    family: type | None = None
+    has_user_class = False
 
     def to_json(self, value: Any) -> Any:
         """Return the JSON value that represents ``value``. Raises ``ConversionError``."""
@@ -181,7 +180,7 @@ class LeafConverter(Converter):
         self._read = read
 
     def to_json(self, value: Any) -> Any:
-        _check_instance(value, self._cls, self._cls.__name__)
+        check_instance(value, self._cls, self._cls.__name__)
         return self._write(value)
 
     def coerce(self, value: Any) -> Any:
@@ -200,6 +199,9 @@ class LeafConverter(Converter):
 class EnumConverter(Converter):
     """The converter for an enum. A member is written as its value if that is valid JSON, and otherwise as its name."""
 
+    family = enum.Enum
+    has_user_class = True
+
     def __init__(self, cls: type[enum.Enum]) -> None:
         self._cls = cls
         base = _scalar_base(cls)
@@ -209,7 +211,7 @@ class EnumConverter(Converter):
         self._by_name = {member.name: member for member in cls if find_problem(member.value)}
 
     def to_json(self, value: Any) -> Any:
-        _check_instance(value, self._cls, self._cls.__name__)
+        check_instance(value, self._cls, self._cls.__name__)
         # `_by_name` holds the members whose values JSON cannot represent.
         return value.name if value.name in self._by_name else value.value
 
@@ -243,6 +245,7 @@ class LiteralConverter(Converter):
 
         Each table key includes the value's class, because ``1 == True`` would otherwise make two literals collide.
         """
+        self.json_values = data
         self._names = ", ".join(map(repr, values))
         self._json_by_value = {
             (value.__class__, value): json_value for value, json_value in zip(values, data, strict=True)
@@ -280,6 +283,8 @@ class LiteralConverter(Converter):
 class SequenceConverter(Converter):
     """The converter for a collection whose items all have one type. ``factory`` builds the collection from a list."""
 
+    family = list
+
     def __init__(
         self, name: str, accepted: tuple[type[Any], ...], factory: Callable[[list[Any]], Any], item: Converter
     ) -> None:
@@ -292,6 +297,7 @@ class SequenceConverter(Converter):
         self._accepted = accepted
         self._factory = factory
         self._item = item
+        self.has_user_class = item.has_user_class
 
     def to_json(self, value: Any) -> Any:
         if not isinstance(value, self._accepted):
@@ -351,6 +357,8 @@ class SetConverter(SequenceConverter):
 class TupleConverter(Converter):
     """The converter for a tuple that has a separate type for each position."""
 
+    family = list
+
     def __init__(
         self,
         name: str,
@@ -367,6 +375,7 @@ class TupleConverter(Converter):
         self._accepted = accepted
         self._factory = factory
         self._parts = converters
+        self.has_user_class = tuple not in accepted or any(part.has_user_class for part in converters)
 
     def to_json(self, value: Any) -> Any:
         if not isinstance(value, self._accepted):
@@ -398,6 +407,8 @@ class MappingConverter(Converter):
     It writes a JSON object if all keys convert to strings, and otherwise ``{"tq:entries": [[key, value], ...]}``.
     """
 
+    family = dict
+
     def __init__(
         self, name: str, factory: Callable[[dict[Any, Any]], Any] | None, key: Converter, item: Converter
     ) -> None:
@@ -407,12 +418,13 @@ class MappingConverter(Converter):
         self._key = key
         self._plain_keys = key.passthrough_types & _ONLY_STR
         self._item = item
+        self.has_user_class = item.has_user_class
 
     def to_json(self, value: Any) -> Any:
         """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""
         if self._is_flat(value):
             return value.copy()
-        _check_instance(value, Mapping, self._name)
+        check_instance(value, Mapping, self._name)
         rows = self._convert_entries(self._key.to_json, self._item.to_json, value.items())
         return (
             dict(rows) if all(key.__class__ is str for key, _ in rows) else {ENTRIES_TAG: [list(row) for row in rows]}
@@ -471,6 +483,30 @@ class MappingConverter(Converter):
         return converted
 
 
+class ClassConverter(Converter):
+    """The base class of the converters for dataclasses, attrs classes and Pydantic models.
+
+    The class's JSON may be tagged with ``name``. With ``tag_unions``, the tag of any other class is rejected.
+    """
+
+    family = dict
+    has_user_class = True
+
+    def __init__(self, cls: type, name: str, *, tag_unions: bool) -> None:
+        self.cls = cls
+        self.name = name
+        self._tag_unions = tag_unions
+
+    @property
+    def literals(self) -> Mapping[str, Any]:
+        """The JSON value of each written field whose type is a ``Literal`` with one value."""
+        raise NotImplementedError
+
+    def has_received(self, restored: Any, field: str) -> bool:
+        """Return whether the JSON from which an instance was read had one of the ``literals``."""
+        return True
+
+
 class RecordField(NamedTuple):
     """One field of a dataclass or attrs class.
 
@@ -488,20 +524,28 @@ class RecordField(NamedTuple):
 _MISSING: Final = object()
 
 
-class RecordConverter(Converter):
+class RecordConverter(ClassConverter):
     """The converter for a dataclass or attrs class, which is written as an object with one key per constructor
     argument.
 
     A field with ``init=False`` is written only if the constructor would not reproduce its value.
     """
 
-    def __init__(self, cls: type, fields: Sequence[RecordField]) -> None:
-        self._cls = cls
+    def __init__(self, cls: type, name: str, fields: Sequence[RecordField], *, tag_unions: bool) -> None:
+        super().__init__(cls, name, tag_unions=tag_unions)
         # `argument` is the field's constructor parameter. A field with `init=False` has none, and is set afterwards.
         self._init_fields = [field for field in fields if field.argument is not None]
         self._post_init_fields = [field for field in fields if field.argument is None]
         self._names = {field.name for field in fields}
         self._passive_types = frozenset({cls} if fields and is_passive_dataclass(cls) else ())
+
+    @property
+    def literals(self) -> Mapping[str, Any]:
+        return {
+            name: converter.json_values[0]
+            for name, _, _, converter in self._init_fields
+            if isinstance(converter, LiteralConverter) and len(converter.json_values) == 1
+        }
 
     def to_exact_json(self, values: list[Any]) -> list[Any] | None:
         if not self._passive_types.issuperset(map(type, values)):
@@ -519,8 +563,8 @@ class RecordConverter(Converter):
 
         A field with ``init=False`` is included only if rebuilding the instance gives that field a different value.
         """
-        if value.__class__ is not self._cls:
-            _check_instance(value, self._cls, self._cls.__name__)
+        if value.__class__ is not self.cls:
+            check_instance(value, self.cls, self.cls.__name__)
         data: dict[str, Any] = {}
         for name, _, _, converter in self._init_fields:
             field_value = getattr(value, name)
@@ -538,16 +582,18 @@ class RecordConverter(Converter):
         return data
 
     def coerce(self, value: Any) -> Any:
-        if not isinstance(value, self._cls):
+        if not isinstance(value, self.cls):
             return value
         fields = [field for field in (*self._init_fields, *self._post_init_fields) if hasattr(value, field.name)]
         return coerce_fields(value, {name: converter.coerce(getattr(value, name)) for name, _, _, converter in fields})
 
     def from_json(self, data: Any) -> Any:
         """Build an instance from a JSON object, and then set the ``init=False`` fields that it contains."""
-        _check_json_type(data, dict, self._cls.__name__)
+        _check_json_type(data, dict, self.cls.__name__)
         if not self._names.issuperset(data):
-            raise _unknown_fields_error(data, self._names, self._cls)
+            if (untagged := untag(data, self.name, rejects_others=self._tag_unions)) is not data:
+                return self.from_json(untagged)
+            raise _unknown_fields_error(data, self._names, self.cls)
         arguments: dict[Any, Any] = {}
         for name, argument, is_required, converter in self._init_fields:
             if name in data:
@@ -560,9 +606,9 @@ class RecordConverter(Converter):
             elif is_required:
                 raise ConversionError(f"the required field {name!r} is missing", f".{name}")
         try:
-            instance = self._cls(**arguments)
+            instance = self.cls(**arguments)
         except Exception as error:  # The user's constructor rejected these values.
-            raise ConversionError(f"{self._cls.__name__}() raised {type(error).__name__}: {error}") from error
+            raise ConversionError(f"{self.cls.__name__}() raised {type(error).__name__}: {error}") from error
         for name, _, _, converter in self._post_init_fields:
             if name in data:
                 object.__setattr__(instance, name, _convert_child(converter.from_json, data[name], name))
@@ -572,13 +618,16 @@ class RecordConverter(Converter):
 class TypedDictConverter(Converter):
     """The converter for a ``TypedDict``."""
 
+    family = dict
+
     def __init__(self, cls: type, converters: Mapping[str, Converter], required: Iterable[str]) -> None:
         self._cls = cls
         self._converters = converters
         self._required = sorted(required)
+        self.has_user_class = any(converter.has_user_class for converter in converters.values())
 
     def to_json(self, value: Any) -> Any:
-        _check_instance(value, dict, self._cls.__name__)
+        check_instance(value, dict, self._cls.__name__)
         return self._convert_fields(value, lambda converter: converter.to_json)
 
     def coerce(self, value: Any) -> Any:
@@ -611,61 +660,11 @@ class TypedDictConverter(Converter):
         return converted
 
 
-class PydanticConverter(Converter):
-    """The converter for a Pydantic model. ``store_defaults`` is the option of ``JsonCodec``."""
-
-    verifies_round_trip = True
-
-    def __init__(self, cls: type, store_defaults: bool | None) -> None:
-        self._cls = cls
-        self._store_defaults = store_defaults
-        self._check = DefaultsCheck(cls)
-
-    def to_json(self, value: Any) -> Any:
-        _check_instance(value, self._cls, self._cls.__name__)
-        forced = FORCED_STORE_DEFAULTS.get()
-        store_defaults = self._store_defaults if forced is None else forced
-        if store_defaults:
-            return dump_with_defaults(value, lambda marked: self._dump(value, marked, (True,))[0])
-        # Step keys and child task IDs are hashes of this form, so it must never change.
-        data, restored, has_only_set_fields = self._dump(value, value, (True, False))
-        if store_defaults is None:
-            if has_only_set_fields:
-                self._check.check_left_out(restored)
-            else:
-                self._check.check_written(value)
-        return data
-
-    def _dump(self, expected: Any, model: Any, exclude_unset_choices: tuple[bool, ...]) -> tuple[Any, Any, bool]:
-        """Find the first JSON form of ``model`` that reads back as ``expected``, or raise the last problem found.
-
-        Returns that form, the model that was read back, and the choice for ``exclude_unset``.
-        """
-        problem = None
-        for exclude_unset in exclude_unset_choices:
-            for by_alias in (True, False):  # A model may use different aliases for reading and writing.
-                data = dump_model(model, by_alias=by_alias, exclude_unset=exclude_unset)
-                try:
-                    restored = self.from_json(data)
-                    problem = find_difference(expected, restored)
-                except ConversionError as error:
-                    problem = error.problem
-                if problem is None:
-                    return data, restored, exclude_unset
-        assert problem is not None
-        raise ConversionError(problem.reason, problem.location)
-
-    def from_json(self, data: Any) -> Any:
-        try:
-            return load_model(self._cls, data)
-        except ValueError as error:
-            raise ConversionError(f"is not a valid {self._cls.__name__}: {error}") from error
-
-
 class ForwardConverter(Converter):
     """A placeholder for the converter of a recursive type. Its ``target`` is set once that converter is built."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_user_class: bool) -> None:
+        self.has_user_class = has_user_class
         # This is only a placeholder until the real converter has been built.
         self.target: Converter = self
 
@@ -691,7 +690,7 @@ def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
         raise error.prepend_location(format_location(key)) from error.__cause__
 
 
-def _check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
+def check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
     if not isinstance(value, cls):
         raise _wrong_class_error(value, name)
 
@@ -705,7 +704,7 @@ def _wrong_class_error(value: Any, declared_name: str) -> ConversionError:
 def _array_as_list(value: Any, accepted: tuple[type, ...], name: str) -> Any:
     """Convert a NumPy array where a list is accepted. Raises ``ConversionError`` for any other value."""
     converted = from_array(value) if issubclass(list, accepted) else value
-    _check_instance(converted, accepted, name)
+    check_instance(converted, accepted, name)
     return converted
 
 

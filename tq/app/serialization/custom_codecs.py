@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
-from tq.app.serialization.coercion import encode_coercing
+from tq.app.serialization.coercion import encode_coercing, has_user_class
 from tq.app.serialization.model_defaults import iter_models
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
@@ -35,6 +35,12 @@ def may_store_defaults(codec: Codec, value: Any) -> bool:
     if (type(codec) is JsonCodec and not codec.store_defaults) or "pydantic" not in sys.modules:
         return False
     return next(iter_models(value), None) is not None
+
+
+def may_differ_from_key_form(codec: Codec, value: Any, hint: Any) -> bool:
+    """Return whether any option of ``JsonCodec`` may affect a value's encoding."""
+    may_tag = codec.tag_unions if type(codec) is JsonCodec else True
+    return bool(may_tag and has_user_class(hint)) or may_store_defaults(codec, value)
 
 
 def encrypts(codec: Codec | None) -> bool:

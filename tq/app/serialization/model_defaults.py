@@ -11,29 +11,16 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator, Mapping, Set
-from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
+from typing import Any, Final, NamedTuple, get_args, get_origin
 
 from tq.app.serialization.json_values import SCALARS, ConversionError
 from tq.app.serialization.nested_values import COLLECTIONS, children_of, replace_children
-from tq.app.serialization.pydantic_models import is_model
+from tq.app.serialization.pydantic_models import is_model, is_tag, tag_fields
 from tq.app.serialization.roundtrip import field_names, find_difference
 from tq.util.warn_once import OnceLogger
 
-FORCED_STORE_DEFAULTS: Final[ContextVar[bool | None]] = ContextVar("tq_store_defaults", default=None)
 _CHANGED_MODELS: Final = OnceLogger()
-
-
-@contextmanager
-def force_store_defaults(store_defaults: bool) -> Iterator[None]:
-    """Override the option of every ``JsonCodec``, including one inside a custom codec, while values are compared."""
-    token = FORCED_STORE_DEFAULTS.set(store_defaults)
-    try:
-        yield
-    finally:
-        FORCED_STORE_DEFAULTS.reset(token)
 
 
 def iter_models(value: Any) -> Iterator[Any]:
@@ -110,8 +97,20 @@ def _mark_set(written: Set[_Candidate], value: Any) -> Any:
     return marked.model_copy(update=update) if update else marked
 
 
+def mark_tags(value: Any) -> Any:
+    """Return a copy of a value in whose models the tags count as set, so that they are written."""
+    if value.__class__ in SCALARS:
+        return value
+    marked = replace_children(value, mark_tags)
+    if not is_model(value.__class__):
+        return marked
+    tags = tag_fields(value.__class__)
+    update = {name: item for name, _field, item in _unset(value) if name in tags and item == tags[name]}
+    return marked.model_copy(update=update) if update else marked
+
+
 def _to_candidate(model: Any, name: str, field: Any, value: Any) -> _Candidate:
-    if get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1:
+    if is_tag(field):
         return _Candidate(_Need.LIKELY, None, name)
     if field.default_factory is None and find_difference(field.default, value) is not None:
         return _Candidate(_Need.LIKELY, type(model), name)

@@ -29,6 +29,18 @@ def replace_children(value: Any, replace: Callable[[Any], Any]) -> Any:
     return coerce_fields(value, {name: replace(item) for name, item in _fields_of(value).items()})
 
 
+def differ_in_class(first: Any, second: Any) -> bool:
+    """Return whether two values have unrelated dataclasses, attrs classes or models in the same position."""
+    if isinstance(first, Mapping) and isinstance(second, Mapping):
+        return any(differ_in_class(item, second[key]) for key, item in first.items() if key in second)
+    if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
+        return any(map(differ_in_class, first, second))
+    if not all(is_model(cls) or field_names(cls) is not None for cls in (first.__class__, second.__class__)):
+        return False
+    are_related = isinstance(first, second.__class__) or isinstance(second, first.__class__)
+    return not are_related or differ_in_class(_fields_of(first), _fields_of(second))
+
+
 def _fields_of(value: Any) -> dict[str, Any]:
     cls = value.__class__
     if is_model(cls):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
 from tq.app.serialization.json_values import ConversionError
 
@@ -36,6 +36,17 @@ def root_model_type(cls: Any) -> Any:
         if is_model(cls) and "root" in cls.model_fields and cls.__pydantic_root_model__
         else None
     )
+
+
+def is_tag(field: Any) -> bool:
+    """Return whether a model's field is a ``Literal`` with one value, which can identify a member of a union."""
+    return get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
+
+
+def tag_fields(cls: Any) -> dict[str, Any]:
+    """Return the only allowed value of each tag that a model serializes, by the field's name."""
+    fields = cls.model_fields.items()
+    return {name: get_args(field.annotation)[0] for name, field in fields if is_tag(field) and not field.exclude}
 
 
 def dump_model(model: Any, *, by_alias: bool, exclude_unset: bool) -> Any:

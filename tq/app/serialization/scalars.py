@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq.app.serialization import tags
 from tq.app.serialization.converters import LeafConverter
 from tq.app.serialization.error_text import json_type_name, short_repr
 from tq.app.serialization.json_values import ConversionError
@@ -77,13 +78,13 @@ def _write_timedelta(value: datetime.timedelta) -> Any:
             return seconds
     except OverflowError:  # The maximum timedelta rounds up beyond its range.
         pass
-    return {"tq:days": [value.days, value.seconds, value.microseconds]}
+    return {tags.DAYS_TAG: [value.days, value.seconds, value.microseconds]}
 
 
 def _read_timedelta(data: Any) -> datetime.timedelta:
     """Read a duration from seconds, or from the tagged components that are used when a float would lose precision."""
     match data:
-        case {"tq:days": [int(days), int(seconds), int(microseconds)]}:
+        case {tags.DAYS_TAG: [int(days), int(seconds), int(microseconds)]}:
             return datetime.timedelta(days, seconds, microseconds)
     if data.__class__ not in (int, float):
         raise ConversionError(f"must be a number of seconds, not {json_type_name(data)} ({short_repr(data)})")
@@ -110,12 +111,12 @@ def _read_decimal(text: str) -> decimal.Decimal:
 
 def _write_error(error: RemoteError) -> Any:
     """Write a failed task's error as a JSON object. The key ``tq:error`` distinguishes it from an ordinary result."""
-    return {"tq:error": [error.type, error.message, error.traceback]}
+    return {tags.ERROR_TAG: [error.type, error.message, error.traceback]}
 
 
 def _read_error(data: Any) -> RemoteError:
     match data:
-        case {"tq:error": [str(type), str(message), str(traceback)]}:
+        case {tags.ERROR_TAG: [str(type), str(message), str(traceback)]}:
             return RemoteError(type, message, traceback)
     raise ConversionError(f"must be a serialized RemoteError, not {json_type_name(data)} ({short_repr(data)})")
 

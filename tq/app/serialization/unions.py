@@ -6,7 +6,7 @@ such as ``{"tq:str": "0192..."}``. This happens with ``UUID | str`` and a string
 classes that have the same fields.
 
 Workers of release 0.1.0 do not understand tags, so values that they read correctly stay untagged. Lists and tuples
-count as equivalent, and so do equal numbers.
+count as equivalent, and so do equal numbers. ``union_tags`` has the stricter rule of ``JsonCodec(tag_unions=True)``.
 
 With a recursive type, each member would convert every level again, which takes ``2 ** depth`` steps. Unions in such a
 type therefore memoize their results while one value is converted.
@@ -18,14 +18,15 @@ import enum
 import threading
 import types
 import typing
-from collections.abc import Callable, Collection, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from typing import Any, Final, get_args, get_origin
 
-from tq.app.serialization.converters import TAG_PREFIX, Converter
+from tq.app.serialization.converters import Converter
 from tq.app.serialization.error_text import short_repr, type_name
 from tq.app.serialization.json_values import ConversionError, call_converter
 from tq.app.serialization.roundtrip import find_difference
+from tq.app.serialization.tags import TAG_PREFIX
 
 REASONS_CHARS_MAX: Final = 400
 
@@ -38,6 +39,16 @@ def union_members(union: Any) -> tuple[Any, ...]:
     return get_args(union)
 
 
+def name_members(members: Iterable[Any]) -> dict[str, Any]:
+    """Return a union's members by their type names, which are their tags. Repeated names are numbered."""
+    named: dict[str, Any] = {}
+    for member in members:
+        name = type_name(member)
+        namesakes = sum(other.partition("#")[0] == name for other in named)
+        named[f"{name}#{namesakes + 1}" if namesakes else name] = member
+    return named
+
+
 class OptionalConverter(Converter):
     """The converter for ``T | None``."""
 
@@ -45,6 +56,7 @@ class OptionalConverter(Converter):
         self._inner = converter
         # Values of these classes need no conversion or check, so callers can skip the converter for them.
         self.passthrough_types = converter.passthrough_types | {type(None)}
+        self.family, self.has_user_class = converter.family, converter.has_user_class
 
     def to_json(self, value: Any) -> Any:
         return None if value is None else self._inner.to_json(value)
@@ -64,14 +76,11 @@ class UnionConverter(Converter):
 
     verifies_round_trip = True
 
-    def __init__(self, union: Any, converters: Sequence[Converter]) -> None:
-        """Store each member's converter under its type name, which is its tag. Repeated names are numbered."""
+    def __init__(self, union: Any, members: Mapping[str, Converter]) -> None:
+        """``members`` has each member's converter under the name from ``name_members``."""
         self._union_name = type_name(union)
-        self._members: dict[str, Converter] = {}
-        for member, converter in zip(union_members(union), converters, strict=True):
-            name = type_name(member)
-            namesakes = sum(other.partition("#")[0] == name for other in self._members)
-            self._members[f"{name}#{namesakes + 1}" if namesakes else name] = converter
+        self._members = members
+        self.has_user_class = any(member.has_user_class for member in members.values())
 
     def to_json(self, value: Any) -> Any:
         """Serialize a value. Inside a recursive type, the result of an earlier call for the same object is reused."""

@@ -1,0 +1,31 @@
+"""The options of ``JsonCodec``, and a way to override them while keys are computed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final, NamedTuple
+
+
+class JsonOptions(NamedTuple):
+    """The arguments of ``JsonCodec``. None has the effect of False, with a warning where that can change a value."""
+
+    store_defaults: bool | None = False
+    tag_unions: bool | None = False
+
+
+KEY_FORM: Final = JsonOptions()
+"""Step keys and child task IDs are hashes of the JSON that these options give, so that JSON must never change."""
+KEY_FORM_WITH_DEFAULTS: Final = JsonOptions(store_defaults=True)
+FORCED_OPTIONS: Final[ContextVar[JsonOptions | None]] = ContextVar("tq_json_options", default=None)
+
+
+@contextmanager
+def force_options(options: JsonOptions) -> Iterator[None]:
+    """Override the options with which every ``JsonCodec`` writes, including one inside a custom codec."""
+    token = FORCED_OPTIONS.set(options)
+    try:
+        yield
+    finally:
+        FORCED_OPTIONS.reset(token)

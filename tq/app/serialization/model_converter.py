@@ -1,0 +1,74 @@
+"""The converter for Pydantic models, which write and read their own JSON."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any
+
+from tq.app.serialization.converters import ClassConverter, check_instance
+from tq.app.serialization.json_options import JsonOptions
+from tq.app.serialization.json_values import ConversionError
+from tq.app.serialization.model_defaults import DefaultsCheck, dump_with_defaults, mark_tags
+from tq.app.serialization.pydantic_models import dump_model, load_model, tag_fields
+from tq.app.serialization.roundtrip import find_difference
+from tq.app.serialization.tags import untag
+
+
+class PydanticConverter(ClassConverter):
+    """The converter for a Pydantic model."""
+
+    verifies_round_trip = True
+
+    def __init__(self, cls: type, options: JsonOptions) -> None:
+        super().__init__(cls, cls.__name__, tag_unions=bool(options.tag_unions))
+        self._options = options
+        self._check = DefaultsCheck(cls)
+
+    @property
+    def literals(self) -> Mapping[str, Any]:
+        return {name: tag.value if isinstance(tag, enum.Enum) else tag for name, tag in tag_fields(self.cls).items()}
+
+    def has_received(self, restored: Any, field: str) -> bool:
+        # The model's own serializer can omit the field, or write it under a name that is not read.
+        return field in restored.model_fields_set
+
+    def to_json(self, value: Any) -> Any:
+        check_instance(value, self.cls, self.name)
+        store_defaults, tag_unions = self._options
+        if tag_unions:
+            value = mark_tags(value)
+        if store_defaults:
+            return dump_with_defaults(value, lambda marked: self._dump(value, marked, (True,))[0])
+        data, restored, has_only_set_fields = self._dump(value, value, (True, False))
+        if store_defaults is None:
+            if has_only_set_fields:
+                self._check.check_left_out(restored)
+            else:
+                self._check.check_written(value)
+        return data
+
+    def _dump(self, expected: Any, model: Any, exclude_unset_choices: tuple[bool, ...]) -> tuple[Any, Any, bool]:
+        """Find the first JSON form of ``model`` that reads back as ``expected``, or raise the last problem found.
+
+        Returns that form, the model that was read back, and the choice for ``exclude_unset``.
+        """
+        problem = None
+        for exclude_unset in exclude_unset_choices:
+            for by_alias in (True, False):  # A model may use different aliases for reading and writing.
+                data = dump_model(model, by_alias=by_alias, exclude_unset=exclude_unset)
+                try:
+                    restored = self.from_json(data)
+                    problem = find_difference(expected, restored)
+                except ConversionError as error:
+                    problem = error.problem
+                if problem is None:
+                    return data, restored, exclude_unset
+        assert problem is not None
+        raise ConversionError(problem.reason, problem.location)
+
+    def from_json(self, data: Any) -> Any:
+        try:
+            return load_model(self.cls, untag(data, self.name, rejects_others=self._tag_unions))
+        except ValueError as error:
+            raise ConversionError(f"is not a valid {self.name}: {error}") from error

@@ -1,0 +1,126 @@
+"""Identifies the members of unions for ``JsonCodec(tag_unions=True)``, and warns without that option.
+
+An untagged value can change its class if the reader's union differs from the writer's, as after a deploy. With the
+option, a dataclass, attrs class or model is identified by its own ``Literal`` field if the union's classes differ in
+one, because that survives a renaming. Otherwise it gets the tag that ``unions`` gives an ambiguous value, which every
+release since 0.2.0 reads. Other members are tagged only if they share their ``family`` with a user's class, as in
+``list[A] | list[B]`` or ``A | dict``.
+
+Untagged data is always read as it is without the option, so that stored values keep their meaning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any, Final
+
+from tq.app.serialization.converters import ClassConverter, Converter, ForwardConverter
+from tq.app.serialization.json_values import ConversionError, call_converter
+from tq.app.serialization.tags import TAG_PREFIX, is_name_of, tagged_member, unknown_member_error
+from tq.app.serialization.unions import UnionConverter
+from tq.util.warn_once import OnceLogger
+
+_AMBIGUOUS_UNIONS: Final = OnceLogger()
+
+
+class TaggingUnionConverter(UnionConverter):
+    """The converter for a union with ``tag_unions=True``.
+
+    ``members`` includes the members of nested unions instead of those unions. ``nested`` has the unions themselves,
+    because a value that was written without the option may be tagged with their names.
+    """
+
+    def __init__(self, union: Any, members: Mapping[str, Converter], nested: Mapping[str, Converter]) -> None:
+        super().__init__(union, members)
+        self._nested = nested
+
+    def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
+        if name in self._classes:
+            is_identified = any(self._classes[name].has_received(restored, field) for field in self._discriminators)
+        else:
+            is_identified = name not in self._confusable
+        return super()._tag_if_ambiguous(name, data, restored) if is_identified else {TAG_PREFIX + name: data}
+
+    def _read(self, data: Any) -> Any:
+        name = tagged_member(data)
+        if name is None or name in self._members:
+            return super()._read(data)
+        namesakes = (each for each in self._classes.values() if is_name_of(name, each.name))
+        converter = self._nested.get(name) or next(namesakes, None)
+        if converter is not None:
+            return converter.from_json(data[TAG_PREFIX + name])
+        if self.has_user_class:
+            raise unknown_member_error(name, self._union_name)
+        return super()._read(data)
+
+    @cached_property
+    def _classes(self) -> dict[str, ClassConverter]:
+        return _class_members(self._members)
+
+    @cached_property
+    def _discriminators(self) -> list[str]:
+        """The ``Literal`` fields that have a different value in each of the classes."""
+        return _distinct_fields([each.literals for each in self._classes.values()])
+
+    @cached_property
+    def _confusable(self) -> set[str]:
+        """The members that share their family with another member, if a user's class is involved."""
+        members = {name: _resolve(each) for name, each in self._members.items()}
+        return {
+            name
+            for name, member in members.items()
+            for other_name, other in members.items()
+            if name != other_name
+            and member.family is not None
+            and member.family is other.family
+            and (member.has_user_class or other.has_user_class)
+        }
+
+
+class WarningUnionConverter(UnionConverter):
+    """The converter for a union if ``tag_unions`` is not set. It checks the first value of each class."""
+
+    def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
+        if self._unchecked.pop(name, None) is not None:
+            others = (each for other, each in _class_members(self._members).items() if other != name)
+            other = next((each for each in others if _can_read(each, data)), None)
+            if other is not None:
+                _AMBIGUOUS_UNIONS.warn(
+                    self._union_name,
+                    "In the union %s, %s also accepts the JSON of %s, so a stored value can change its class after a "
+                    "deploy. Use `App(codec=JsonCodec(tag_unions=True))` to prevent that, or pass `tag_unions=False` "
+                    "to accept it.",
+                    self._union_name,
+                    other.name,
+                    type(restored).__name__,
+                )
+        return super()._tag_if_ambiguous(name, data, restored)
+
+    @cached_property
+    def _unchecked(self) -> dict[str, ClassConverter]:
+        return _class_members(self._members)
+
+
+def _class_members(members: Mapping[str, Converter]) -> dict[str, ClassConverter]:
+    return {name: each for name, member in members.items() if isinstance(each := _resolve(member), ClassConverter)}
+
+
+def _resolve(converter: Converter) -> Converter:
+    """Return the converter of a recursive type, which is known only after the whole type has been built."""
+    if isinstance(converter, ForwardConverter) and converter.target is not converter:
+        return _resolve(converter.target)
+    return converter
+
+
+def _distinct_fields(literals: Sequence[Mapping[str, Any]]) -> list[str]:
+    shared = [name for each in literals[:1] for name in each if all(name in other for other in literals)]
+    return [name for name in shared if len({each[name] for each in literals}) == len(literals)]
+
+
+def _can_read(converter: Converter, data: Any) -> bool:
+    try:
+        call_converter(converter.from_json, data)
+    except ConversionError:
+        return False
+    return True
