@@ -56,6 +56,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     unread_signals: int
     snooze_error: str  # The exception from which the latest run raised ``Snooze``, or that postponed the task.
+    failing_step: list[Any]  # [name, failed tries, latest error] of a step that will be tried again.
     hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks.
 
     # A waiting or skipped task.

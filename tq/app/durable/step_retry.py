@@ -37,6 +37,7 @@ from tq.model.reports import FailureBody
 from tq.model.step_record import Kind
 from tq.util.seconds import Seconds
 from tq.worker.attempts.outcomes import outcome_of_error
+from tq.worker.durable.advice import warn_failed_try
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
 
@@ -157,4 +158,5 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
     # The error is stored as [type, message, traceback], with an empty traceback.
     fields = [failure.error.type, failure.error.message[:MESSAGE_CHARS_MAX], ""]
     call.append(record, continues=False, tries=failed_tries, for_ms=backoff_ms, error=fields)
+    warn_failed_try(context, call.name, failed_tries, failure.error, backoff_ms)
     return backoff_ms

@@ -24,7 +24,7 @@ CACHED_MS: Final = limits.MINUTE_MS  # Much less than the time after which a pur
 
 
 class _CachedSteps(NamedTuple):
-    """The result of ``_index_steps``, with the client that read it, because a process can use several clusters."""
+    """The steps from ``_index_steps``, with the client that read them, because a process can use several clusters."""
 
     client: object
     expires_ms: int
@@ -60,9 +60,9 @@ def find_compensated_step(app: AppInterface, context: Context) -> Effects[list[S
     if cached is not None and cached.client is app.client and now_ms < cached.expires_ms:
         steps = cached.steps
     else:
-        steps = yield from _index_steps(app, parent_id)
+        steps, entry_count = yield from _index_steps(app, parent_id)
         if (
-            len(steps) >= CACHED_STEPS_MIN
+            entry_count >= CACHED_STEPS_MIN
             and sum(len(step.result or b"") for step in steps.values()) <= CACHED_BYTES_MAX
         ):
             with _lock:
@@ -74,25 +74,25 @@ def find_compensated_step(app: AppInterface, context: Context) -> Effects[list[S
     return [steps[id] for id in undo_ids if id in steps][:1]
 
 
-def _index_steps(app: AppInterface, task_id: bytes) -> Effects[dict[str, StepInfo]]:
-    """Read a task's whole step history, and return a map from each compensation's ID to the completed step that it
-    undoes.
+def _index_steps(app: AppInterface, task_id: bytes) -> Effects[tuple[dict[str, StepInfo], int]]:
+    """Read a task's whole step history. Return the completed steps by compensation ID, and the number of entries read.
 
     A step names its compensation in the record of its start, and stores its result in a later record. Steps without a
     result are left out. If a step was started again with other arguments, the result belongs to its last compensation.
     """
     undo_ids: dict[str, str] = {}  # By step key, the compensations of steps whose result has not been seen yet.
     steps: dict[str, StepInfo] = {}
-    cursor = None
+    cursor, entry_count = None, 0
     while True:
         page = yield from client_call(app, Client.steps, task_id, cursor=cursor)
+        entry_count += len(page.steps)
         for step in page.steps:
-            if step.undo is not None:
+            if step.undo is not None and step.kind == "step":
                 undo_ids[step.key] = step.undo
             if step.result is not None and step.key in undo_ids:
                 steps[undo_ids.pop(step.key)] = step
         if page.cursor is None:
-            return steps
+            return steps, entry_count
         cursor = page.cursor
 
 

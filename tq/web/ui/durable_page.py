@@ -23,6 +23,7 @@ STATUS_LABELS: Final[dict[str, str]] = {
     DurableStatus.WAITING: "waiting for tasks or signals",
     DurableStatus.PAUSED: "paused",
 }
+_WAITING_STATUSES: Final = (DurableStatus.APPROVAL, DurableStatus.WAITING, DurableStatus.SLEEPING)
 TASKS_SHOWN: Final = 50
 PAUSED_EXAMINED_MAX: Final = 200
 """How many paused tasks are examined to count those with the same divergence."""
@@ -60,7 +61,7 @@ async def load_page(
     list_tasks = partial(client.durable_tasks, status, queue=queue, type=type, limit=TASKS_SHOWN, cursor=cursor)
     # The page is still useful without counts, which take a full scan. Paused tasks are then listed immediately.
     page: DurablePage = await fetch_or_none(list_tasks(counts=True, timeout=COUNT_TIMEOUT_S)) or await list_tasks()
-    waiting = [task for task in page.tasks if task.durable_status in (DurableStatus.APPROVAL, DurableStatus.WAITING)]
+    waiting = [task for task in page.tasks if task.durable_status in _WAITING_STATUSES]
     facts = await gather(*[partial(_fetch_facts, client, task.id) for task in waiting])
     shows_divergences = status in (None, DurableStatus.PAUSED) and cursor is None
     return {

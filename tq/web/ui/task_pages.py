@@ -133,7 +133,7 @@ async def show_task(page: PageRequest) -> Response:
         explanation=strip_state(task.state, facts.get("summary") or legacy_text.read_summary(explanation.why)),
         payload_text=get_editable_payload(task),
         causes=select_decisive(explanation.causes),
-        snooze_error=facts.get("snooze_error"),
+        is_held_by_error="snooze_error" in facts or "failing_step" in facts,
         tree=await task_tree.load_tree(
             client, explanation, [row.step for row in step_table.rows] if step_table else ()
         ),

@@ -1,9 +1,10 @@
-"""The log lines that recommend safer ways to write a task with steps."""
+"""The log lines that report problems in a task with steps, and recommend safer ways to write it."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from tq.model.views import AttemptError
 from tq.worker.attempts.state import AttemptState
 
 _advised_types: Final[set[str]] = set()
@@ -48,6 +49,19 @@ def warn_unreadable_value(context: AttemptState, name: str, error: Exception) ->
         value=name,
         error=f"{type(error).__qualname__}: {error}",
         hint="the value is kept, and the task is tried again automatically. `tq explain` shows the other options.",
+    )
+
+
+def warn_failed_try(context: AttemptState, name: str, tries: int, error: AttemptError, backoff_ms: int) -> None:
+    """Log the error of a step that will be tried again, because the task function never sees that error."""
+    _get_log().warning(
+        "step failed and will be tried again",
+        id=context.id,
+        type=context.type,
+        step=name,
+        tries=tries,
+        error=f"{error.type}: {error.message[:200]}",
+        backoff_ms=backoff_ms,
     )
 
 
