@@ -25,6 +25,7 @@ nav:
       - docs/start/tutorial.md
       - docs/start/guarantees.md
       - docs/start/platforms.md
+      - docs/start/production.md
   - Guides:
       - docs/guides/tasks.md
       - docs/guides/workflows.md
@@ -55,7 +56,6 @@ nav:
       - docs/integrations/pydantic-ai.md
   - Operations:
       - docs/operations/deployment.md
-      - docs/operations/web-applications.md
       - docs/operations/workers.md
       - docs/operations/kubernetes.md
       - docs/operations/membership.md
@@ -83,6 +83,7 @@ nav:
           - docs/reference/api/integrations.md
       - docs/reference/cli.md
       - docs/reference/configuration.md
+      - docs/reference/defaults.md
       - docs/reference/http.md
       - docs/reference/lifecycle.md
       - docs/reference/cleanup.md
@@ -93,6 +94,7 @@ nav:
       - docs/reference/declarations.md
       - docs/reference/limits.md
       - docs/reference/workers.md
+      - docs/reference/logging.md
       - docs/reference/client.md
       - docs/reference/testing.md
       - docs/reference/django.md
@@ -112,14 +114,17 @@ nav:
       - docs/releases/0.3.0.md
       - docs/releases/0.2.0.md
       - docs/releases/0.1.0.md
-  - Internals:
+  - For maintainers:
+      - docs/internals/README.md
       - docs/internals/architecture.md
       - docs/internals/raft.md
       - docs/internals/protocol.md
+      - docs/internals/heuristics.md
       - docs/internals/decisions/README.md
       - docs/internals/contributing.md
       - docs/internals/extending.md
       - docs/internals/testing.md
+      - docs/internals/deployment-tests.md
       - docs/internals/benchmarks.md
 
 markdown_extensions:

@@ -1,4 +1,4 @@
-"""Each documented deploy command works with the role that its page names."""
+"""Each documented deploy command works with the role that the security page lists for it."""
 
 import re
 import sqlite3
@@ -25,19 +25,35 @@ for name in os.environ.get("SCHEDULES", "kept").split():
     app.cron("0 2 29 2 *", name=name)(order)
 """
 COMMANDS = [
-    # The page, the text after which it names the role, the command, and a part of the command's output.
-    ("guides/schedules.md", "tq cron sync nightly", "cron sync shop --prune --yes", "obsolete"),
-    ("guides/schedules.md", "`tq cron run`", "cron pause kept", "kept"),
-    ("durable/deploying.md", "tq replay MODULE", "replay shop", "1"),
-    ("operations/web-applications.md", "tq replay MODULE", "replay shop", "1"),
-    ("guides/limits.md", "`tq limits set` or", "limits set shop.calls --rate 900/m", "900"),
-    ("guides/tasks.md", "tq retry --state dead", "retry --queue shop --state cancelled --yes", "1"),
-    ("guides/workers.md", "tq workers drain NAME", "workers drain spare", "spare"),
-    ("integrations/outbox.md", "`tq outbox DATABASE` as", "outbox sqlite:///shop.db --once", ""),
-    ("operations/deployment.md", "run `tq cluster wait-ready`, and", "cluster wait-ready", ""),
-    ("operations/backup.md", "tq backup tq.backup", "backup tq.backup", "backup"),
+    # The command as the table of roles has it, a complete command, and a part of its output.
+    ("tq cron sync", "cron sync shop", ""),
+    ("tq cron sync --prune", "cron sync shop --prune --yes", "obsolete"),
+    ("tq cron pause", "cron pause kept", "kept"),
+    ("tq replay", "replay shop", "1"),
+    ("tq limits set", "limits set shop.calls --rate 900/m", "900"),
+    ("tq retry", "retry --queue shop --state cancelled --yes", "1"),
+    ("tq workers drain", "workers drain spare", "spare"),
+    ("tq outbox", "outbox sqlite:///shop.db --once", ""),
+    ("tq cluster wait-ready", "cluster wait-ready", ""),
+    ("tq backup", "backup tq.backup", "backup"),
+]
+MENTIONS = [
+    # Another page that names a role, the text after which it does, and the command in the table of roles.
+    ("guides/schedules.md", "tq cron sync nightly", "tq cron sync --prune"),
+    ("guides/schedules.md", "`tq cron run`", "tq cron pause"),
+    ("durable/deploying.md", "tq replay MODULE", "tq replay"),
+    ("guides/limits.md", "`tq limits set` or", "tq limits set"),
+    ("guides/tasks.md", "tq retry --state dead", "tq retry"),
+    ("guides/workers.md", "tq workers drain NAME", "tq workers drain"),
+    ("integrations/outbox.md", "`tq outbox DATABASE` as", "tq outbox"),
 ]
 CLUSTER_COMMANDS = ("cluster", "backup")
+
+
+def listed_role(command):
+    page = (ROOT / "docs" / "operations" / "security.md").read_text(encoding="utf-8")
+    (role,) = re.findall(rf"^\| `([a-z,]+)` \|.*`{command}`", page, re.MULTILINE)
+    return role
 
 
 def run(sandbox, command, environ):
@@ -67,11 +83,16 @@ def deployment():
             yield sandbox, admin, environ
 
 
-@pytest.mark.parametrize(("page", "text", "command", "output"), COMMANDS)
-def test_command_works_with_its_documented_role(deployment, page, text, command, output):
-    sandbox, admin, environ = deployment
+@pytest.mark.parametrize(("page", "text", "listed"), MENTIONS)
+def test_page_names_the_listed_role(page, text, listed):
     _before, after = (ROOT / "docs" / page).read_text(encoding="utf-8").split(text, 1)
-    role = re.search(r"`([a-z,]+)`\srole", after)[1]
+    assert re.search(r"`([a-z,]+)`\srole", after)[1] == listed_role(listed)
+
+
+@pytest.mark.parametrize(("listed", "command", "output"), COMMANDS)
+def test_command_works_with_its_documented_role(deployment, listed, command, output):
+    sandbox, admin, environ = deployment
+    role = listed_role(listed)
     queues = [] if command.startswith(CLUSTER_COMMANDS) else ["shop*"]
     key = admin.create_key(f"key-{len(sandbox.processes)}", role, queues=queues).key
     assert output in run(sandbox, command, environ | {"TQ_API_KEY": key})

@@ -11,7 +11,9 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["operations/monitoring", "operations/logging", "integrations/celery"])
+@pytest.mark.parametrize(
+    "page", ["start/production", "operations/monitoring", "operations/logging", "integrations/celery"]
+)
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")
 
