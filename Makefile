@@ -25,9 +25,6 @@ QUICK ?=
 TESTS ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
-FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/manual/test_readme.py tests/integration/cluster/tasks/test_app.py
-FAILOVER_TEST := tests/integration/cluster/replication/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
-SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
@@ -39,8 +36,6 @@ QUICK_WORKER_TESTS := -m 'not (slow or hypothesis)' tests/unit/runtime tests/uni
 	$(addprefix tests/integration/cluster/,tasks/test_app.py workers/test_timeout_stress.py)
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
-# Hypothesis adds its marker to every property test.
-SLOW_MARKERS := slow or hypothesis
 
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all of tq.
 unexport PYTHONDONTWRITEBYTECODE
@@ -66,7 +61,7 @@ cluster-down: $(INSTALLED_TQ)  ## stop the three nodes
 .PHONY: help install check format docs clean
 
 help:  ## list the targets
-	@awk -F ':.*## ' '/^## / { printf "\n%s\n", substr($$0, 4) } /^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^## / { printf "\n%s\n", substr($$0, 4) } /^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 install: $(INSTALLED)  ## create .venv, and install tq and the development tools
 
@@ -87,14 +82,19 @@ clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ## Test
-.PHONY: test test-slow test-worker test-compat test-release test-all coverage
+.PHONY: test test-slow test-unit test-integration test-worker test-compat test-release test-all coverage
 
-test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
-	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
+# tests/support/suites.py assigns each test to a suite.
+test: $(INSTALLED)  ## run the core's quick unit tests, and smoke tests with real brokers and workers
+	$(PYTEST) --numprocesses=2 --suite=quick
 
-test-slow: $(INSTALLED) $(INSTALLED_SDKS)  ## run the slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
-	$(PYTEST) --numprocesses=2 -m '$(SLOW_MARKERS)' $(FAST_TESTS) $(FAILOVER_TEST)
-	$(PYTEST) --numprocesses=4 -m 'not release' $(SLOW_TESTS) $(RETRY_FAILED)
+test-slow: test-unit test-integration  ## run the following two targets
+
+test-unit: $(INSTALLED) $(INSTALLED_SDKS)  ## run the unit tests that are not quick
+	$(PYTEST) --numprocesses=2 --suite=unit
+
+test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models, upgrades and tests of real processes [RETRY=1]
+	$(PYTEST) --numprocesses=4 --suite=integration $(RETRY_FAILED)
 
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
 	$(PYTEST) --numprocesses=3 $(if $(QUICK),$(QUICK_WORKER_TESTS),$(WORKER_TESTS)) $(RETRY_FAILED)
@@ -102,8 +102,8 @@ test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON
 test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS))  ## run the previous release's own tests against the current code [QUICK=1]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
 
-test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [RETRY=1]
-	$(PYTEST) --numprocesses=4 -m release $(SLOW_TESTS) $(RETRY_FAILED)
+test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
+	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow test-release test-compat  ## run every test
 
@@ -151,7 +151,7 @@ bench-peers:  ## compare tq with other systems and update the documentation [PAR
 	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --publish
 
 ## Regenerate files
-.PHONY: pages manifests constraints
+.PHONY: pages manifests constraints test-costs
 
 pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
 	$(BIN)/python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md
@@ -167,6 +167,9 @@ constraints: $(INSTALLED)  ## pin the newest allowed version of every dependency
 	$(BIN)/python -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-annotate \
 		--custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) \
 		pyproject.toml tests/integration/language_models/requirements.txt
+
+test-costs: $(INSTALLED)  ## measure the core's unit tests, and list those that are too costly for the quick suite
+	$(BIN)/python -m tests.tools.costs
 
 ## Release
 .PHONY: test-bounds containers kubernetes celery-guide platforms release

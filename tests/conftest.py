@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 import hypothesis
 import pytest
 
-from tests.support import fork_server
+from tests.support import fork_server, suites
 from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
@@ -34,6 +34,10 @@ hypothesis.settings.load_profile("untimed")
 
 # Test modules and other conftest.py files create apps when they are imported, so a fixture would be too late.
 clear_tq_variables()
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(suites)
 
 
 def pytest_configure(config: pytest.Config) -> None:

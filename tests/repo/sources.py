@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -24,6 +25,11 @@ class Source:
     tree: ast.Module
     imports: list[tuple[int, str]] = field(default_factory=list)
     uses: list[tuple[int, str]] = field(default_factory=list)
+
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        """Every node of the tree. Walking the tree costs more than most rules do."""
+        return list(ast.walk(self.tree))
 
     @property
     def module(self) -> str:
@@ -50,7 +56,7 @@ MODULES = {module_of(path) for path in FILES}
 def parse(path: str, text: str) -> Source:
     source = Source(path, ast.parse(text, path))
     names: dict[str, str] = {}  # local name -> dotted name
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 names[alias.asname or alias.name.split(".")[0]] = (
@@ -65,7 +71,7 @@ def parse(path: str, text: str) -> Source:
             for alias in node.names:
                 names[alias.asname or alias.name] = f"{module}.{alias.name}"
                 _add_import(source, node.lineno, module, alias.name)
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         dotted = _split_dotted(node)
         if dotted is not None and dotted[0] in names:
             source.uses.append((node.lineno, ".".join([names[dotted[0]], *dotted[1:]])))

@@ -17,9 +17,8 @@ from pathlib import Path
 
 from tests.tools.mutants import cluster, durable_state, raft, steps
 from tests.tools.mutants.plant import Mutant, plant
-from tests.tools.mutants.suites import Failure, Suite, Tests, single_test, sources
+from tests.tools.mutants.suites import CAUGHT, Failure, Suite, Tests, read_caught, single_test, sources
 
-CAUGHT = Path(__file__).with_name("caught.json")
 MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
     **dict.fromkeys(raft.MUTANTS, raft.SUITES),
     **dict.fromkeys(cluster.MUTANTS, cluster.SUITES),
@@ -62,7 +61,7 @@ def main() -> int:
     options = parser.parse_args()
     chosen = [mutant for mutant in MUTANTS if not options.only or options.only in mutant.name]
     random.shuffle(chosen)  # Repeated short runs then cover all mutations eventually.
-    caught = json.loads(CAUGHT.read_text("utf-8"))
+    caught = read_caught()
     survivors = []
     new_tests: set[str] = set()  # tests
     tried_count = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[3]
+CAUGHT = Path(__file__).with_name("caught.json")
 TEST_TIMEOUT_S = 180
 SCENARIO_TIMEOUT_S = 60
 REASON_CHARS_MAX = 110  # characters
@@ -79,6 +81,11 @@ class Scenarios(NamedTuple):
 
 
 Suite = Tests | Scenarios
+
+
+def read_caught() -> dict[str, str]:
+    """Return the test or scenario that last caught each mutation, by the mutation's name."""
+    return json.loads(CAUGHT.read_text("utf-8"))
 
 
 def single_test(by: str) -> Suite:

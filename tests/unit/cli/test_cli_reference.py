@@ -13,6 +13,7 @@ from typer.main import get_command
 from tests.tools.docs import cli_reference, config_reference
 from tq.cli.main import new_app
 
+ROOT_COMMAND = get_command(new_app())
 COMMANDS = list(cli_reference.commands())
 HELP_COLUMNS = 78
 """Typer wraps longer lines on an 80-column terminal."""
@@ -56,7 +57,7 @@ def test_every_command_has_help_and_valid_examples(name: str, command: Any) -> N
 
 def parsed(arguments: list[str]) -> list[str]:
     """Parse a command line without running it, and return its command names. Raises an error if it is invalid."""
-    command: Any = get_command(new_app())
+    command: Any = ROOT_COMMAND
     context = command.make_context("tq", _unquoted(arguments))
     names = []
     while getattr(command, "commands", None) and context._protected_args:
