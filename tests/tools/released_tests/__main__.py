@@ -60,7 +60,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.released_tests", description=__doc__)
     parser.add_argument("tests", nargs="*", help="paths or test IDs in the release; defaults to all public behaviour")
     parser.add_argument("--release", default=released.PREVIOUS.commit, help="a commit; defaults to the last release")
-    parser.add_argument("--quick", action="store_true", help="run the subset that CI runs")
+    parser.add_argument("--quick", action="store_true", help="run only the main tests that have changed, as CI does")
     parser.add_argument("--processes", type=int, default=0, help="the number of pytest-xdist workers")
     options = parser.parse_args()
     clear_tq_variables()
