@@ -23,6 +23,7 @@ HOSTS ?=
 RETRY ?=
 QUICK ?=
 TESTS ?=
+STAGE ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
 # These depend the most on the version of Python.
@@ -99,7 +100,7 @@ test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
 	$(PYTEST) --numprocesses=3 $(if $(QUICK),$(QUICK_WORKER_TESTS),$(WORKER_TESTS)) $(RETRY_FAILED)
 
-test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS))  ## run the previous release's own tests against the current code [QUICK=1]
+test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
@@ -172,7 +173,7 @@ test-costs: $(INSTALLED)  ## measure the core's unit tests, and list those that 
 	$(BIN)/python -m tests.tools.costs
 
 ## Release
-.PHONY: test-bounds containers kubernetes celery-guide platforms release
+.PHONY: test-bounds containers kubernetes celery-guide platforms release release-status
 
 test-bounds: $(INSTALLED)  ## test tq with the lowest and with the newest allowed versions of its dependencies
 	$(BIN)/python -m tests.tools.dependency_bounds
@@ -189,8 +190,11 @@ celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both 
 platforms: $(INSTALLED)  ## check types and the availability of wheels for macOS and Windows
 	$(BIN)/python -m tests.tools.platforms
 
-release: $(INSTALLED)  ## build the packages in dist/, test them with each supported Python version, and run the tests that CI leaves out
-	$(BIN)/python -m tests.tools.release
+release: $(INSTALLED)  ## run the release stages that are due, and build the packages in dist/ once all have passed [STAGE=names]
+	$(BIN)/python -m tests.tools.release $(addprefix --stage=,$(STAGE))
+
+release-status: $(INSTALLED)  ## show which release stages are due, and why
+	@$(BIN)/python -m tests.tools.release --status
 
 # The environments that the targets above need.
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import tomllib
 
-from tests.tools.release import ROOT, refusal
+from tests.tools.release.packages import refusal
+from tests.tools.release.pythons import ROOT
 from tq.broker.offline import backup_file
 from tq.protocol.messages import PROTOCOL_VERSION
 from tq.statemachine.log_formats import FORMAT

@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.tools.release import ROOT, find_python, run, supported_pythons
+from tests.tools.release.pythons import ROOT, find_python, run, supported_pythons
 
 UV = (sys.executable, "-m", "uv", "--quiet")
 TEST_TOOLS = ("gevent", "hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist", "syrupy", "trustme")

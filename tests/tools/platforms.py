@@ -12,7 +12,7 @@ import sys
 from fnmatch import fnmatch
 from pathlib import Path
 
-from tests.tools.release import ROOT, supported_pythons
+from tests.tools.release.pythons import ROOT, supported_pythons
 
 UNIX_ONLY = [
     "tq/bench/*",

@@ -1,0 +1,79 @@
+"""The stages of a release, and the files on which each one depends."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import attrs
+
+from tests.tools import dependency_bounds
+from tests.tools.release.pythons import supported_pythons
+
+UPGRADE_TESTS = ("tests/integration/upgrade/",)
+SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
+SYSTEM_TESTS = ("tests/system/",)
+
+
+@attrs.frozen
+class Stage:
+    """A command that must succeed before a release.
+
+    Every file is an input, with two exceptions: the test modules that the stage does not run, and the pages that its
+    tests do not name. Leaving out a test module is safe, because no file may import one.
+
+    Attributes:
+        tests: The directories and modules of its tests.
+        pages: The directories and pages that it reads although its tests do not name them.
+    """
+
+    name: str
+    command: tuple[str, ...]
+    tests: tuple[str, ...] = ()
+    pages: tuple[str, ...] = ()
+
+    def select_inputs(self, root: Path, files: list[str]) -> list[str]:
+        sources = (root / path for path in files if path.startswith(self.tests) and path.endswith(".py"))
+        named = {page for source in sources for page in re.findall(r"([\w.-]+\.md)[\"']", source.read_text("utf-8"))}
+
+        def is_input(path: str) -> bool:
+            name = path.rpartition("/")[2]
+            if path.startswith("tests/") and name.startswith("test_") and name.endswith(".py"):
+                return path.startswith(self.tests)
+            return not name.endswith(".md") or name in named or path.startswith(self.pages)
+
+        return list(filter(is_input, files))
+
+
+def list_stages() -> list[Stage]:
+    """Return the stages in order. Those that CI never runs come first, because they are the likeliest to fail."""
+    pythons = supported_pythons()[::-1]
+    other_tests = (f"--ignore={path}" for path in UPGRADE_TESTS + SIMULATION_TESTS + SYSTEM_TESTS)
+    guide = "tests/integration/celery_guide/"
+    worker_tests = ("tests/unit/", "tests/integration/cluster/tasks/", "tests/integration/cluster/workers/")
+    return [
+        Stage("upgrades", _release_tests(*UPGRADE_TESTS), UPGRADE_TESTS),
+        Stage("deployments", _release_tests(*SYSTEM_TESTS), SYSTEM_TESTS),
+        Stage("integration", _release_tests(*other_tests), ("tests/",), pages=("docs/", "README.md")),
+        Stage("simulations", _release_tests(*SIMULATION_TESTS), SIMULATION_TESTS),
+        Stage("compat", _make("test-compat")),
+        Stage("celery-guide", _make("celery-guide"), (guide,)),
+        Stage("bounds", _make("test-bounds"), dependency_bounds.TESTS),
+        Stage("platforms", _make("platforms")),
+        *(Stage(f"install-{version}", _python("packages", version), pages=("README.md",)) for version in pythons),
+        *(Stage(f"worker-{version}", _python("worker_tests", version), worker_tests) for version in pythons),
+    ]
+
+
+def _release_tests(*arguments: str) -> tuple[str, ...]:
+    return _make("test-release", f"TESTS={' '.join(arguments)}")
+
+
+def _make(*arguments: str) -> tuple[str, ...]:
+    # With CI set, a test that lacks a program fails instead of being skipped.
+    return ("make", "RETRY=1", "QUICK=", "CI=true", *arguments)
+
+
+def _python(module: str, version: str) -> tuple[str, ...]:
+    return (sys.executable, "-m", f"tests.tools.release.{module}", version)
