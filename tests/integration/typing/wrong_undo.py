@@ -11,8 +11,8 @@ app = App()
 async def refund(order: str) -> None: ...
 
 
-@step(undo=refund)  # error: arg-type, reportArgumentType reportCallIssue
-async def charge(order: str, cents: int) -> str:
+@step(undo=refund)
+async def charge(order: str) -> str:
     return order
 
 
@@ -20,5 +20,6 @@ def plain(order: int) -> int:
     return order
 
 
-step(undo=refund)(plain)  # error: arg-type, reportArgumentType reportCallIssue
+step(undo=refund)(plain)("a")  # error: arg-type, reportArgumentType
+_ = charge(1)  # error: arg-type, reportArgumentType
 step(undo=plain)  # error: call-overload, reportArgumentType

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, overload
 
 from tq.app.call_limits import CallLimits
 from tq.app.durable.django_connections import close_broken_connections, find_django_connections
@@ -43,7 +43,9 @@ from tq.worker.handlers import is_async_callable
 from tq.worker.outer_decorators import note_declaration
 
 P = ParamSpec("P")
+Q = ParamSpec("Q")
 R = TypeVar("R")
+S = TypeVar("S")
 
 
 class _BaseStep(Generic[P, R]):
@@ -232,6 +234,14 @@ class _BaseStep(Generic[P, R]):
 class Step(_BaseStep[P, R]):
     """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
+    if TYPE_CHECKING:
+
+        @overload
+        def __get__(self: Step[Concatenate[S, Q], R], instance: S, owner: type | None = None) -> Step[Q, R]: ...
+        @overload
+        def __get__(self, instance: object, owner: type | None = None) -> Any: ...
+        def __get__(self, instance: object, owner: type | None = None) -> Any: ...
+
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the step's recorded outcome, or else call its function and record the result or error.
 
@@ -309,12 +319,26 @@ class Step(_BaseStep[P, R]):
 class AsyncStep(_BaseStep[P, R]):
     """A step that wraps an ``async def`` function. Call it with the function's arguments, and await the result."""
 
+    if TYPE_CHECKING:
+
+        @overload
+        def __get__(
+            self: AsyncStep[Concatenate[S, Q], R], instance: S, owner: type | None = None
+        ) -> AsyncStep[Q, R]: ...
+        @overload
+        def __get__(self, instance: object, owner: type | None = None) -> Any: ...
+        def __get__(self, instance: object, owner: type | None = None) -> Any: ...
+
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         return self._call_async(args, kwargs)
 
 
 class StepDecorator(Protocol):
     """The decorator that ``step(key=...)`` returns."""
+
+    # Without this overload, pyright would take a `def` function that returns `Any` for a coroutine function.
+    @overload
+    def __call__(self, function: Callable[P, Never], /) -> Step[P, Any]: ...  # type: ignore[overload-overlap]
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
@@ -323,23 +347,8 @@ class StepDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
 
 
-class UndoStepDecorator(Protocol[P]):
-    """The decorator that ``step(undo=...)`` returns.
-
-    The function must have the same parameters as the compensation. A method also has ``self``.
-    """
-
-    @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
-
-    @overload
-    def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...  # type: ignore[overload-overlap]
-
-    @overload
-    def __call__(self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
-
-    @overload
-    def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> Step[P, R]: ...
+@overload
+def step(function: Callable[P, Never], /) -> Step[P, Any]: ...  # type: ignore[overload-overlap]
 
 
 @overload
@@ -353,19 +362,8 @@ def step(function: Callable[P, R], /) -> Step[P, R]: ...
 @overload
 def step(
     *,
-    undo: BoundTask[P, Any],
     key: StepKey | None = None,
-    name: str | None = None,
-    retry: Retry | None = None,
-    timeout: Seconds | None = None,
-    limits: Sequence[Limit] | None = None,
-) -> UndoStepDecorator[P]: ...
-
-
-@overload
-def step(
-    *,
-    key: StepKey | None = None,
+    undo: BoundTask[..., Any] | None = None,
     name: str | None = None,
     retry: Retry | None = None,
     timeout: Seconds | None = None,

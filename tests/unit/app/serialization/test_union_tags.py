@@ -332,3 +332,8 @@ def test_idempotency_key_matches_only_the_same_member(make_codec, style, before,
             assert repeat.submit(cls(form=7)).outcome == "duplicate"
             with pytest.raises(Conflict):
                 repeat.submit(other(form=7))
+
+
+@pytest.mark.parametrize(("edition", "tag_unions"), [(None, None), (2027, True)])
+def test_edition_selects_the_option(edition, tag_unions):
+    assert App(edition=edition).codec.tag_unions is tag_unions
