@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tq.app.definition import TaskCall
@@ -26,7 +27,7 @@ from tq.app.durable.history_secrets import get_secret, seal
 from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_key
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
-from tq.app.serialization.coercion import call_coercing, encode_coercing
+from tq.app.serialization.coercion import call_coercing, encode_coercing, standardize
 from tq.app.serialization.custom_codecs import guarded, is_default, may_differ_from_key_form
 from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, force_options
 from tq.app.workflows.nodes import Nodes, TaskNode
@@ -179,10 +180,11 @@ def _encode_for_key(codec: Codec, value: Any, hint: Any, sent: bytes | None) -> 
     """Return the codec's output without the options of ``JsonCodec``. ``sent`` is its ordinary output, if known."""
     if sent is not None and not may_differ_from_key_form(codec, value, hint):
         return sent
-    # Some models can be sent only with an option, so no history has another key for them.
-    for options in (KEY_FORM, KEY_FORM_WITH_DEFAULTS):
+    # Some models can be sent only with an option, so no history has another key for them. Release 0.8.0 does not
+    # standardize values, so both forms are tried without that first.
+    for last_resort, options in product((None, standardize), (KEY_FORM, KEY_FORM_WITH_DEFAULTS)):
         with force_options(options), suppress(InvalidRequest):
-            return encode_coercing(guarded(codec), value, hint)[1]
+            return call_coercing(guarded(codec).encode, value, hint, last_resort)[1][1]
     return encode_coercing(guarded(codec), value, hint)[1]
 
 

@@ -16,10 +16,18 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain, islice, repeat
 from typing import Any, Final, NamedTuple
 
-from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, json_type_name, short_repr, with_article
+from tq.app.serialization.error_text import (
+    JSON_TYPE_NAMES,
+    describe_namesake,
+    format_location,
+    json_type_name,
+    short_repr,
+    with_article,
+)
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields, to_standard
+from tq.app.serialization.lossy_containers import warn_of_repeated_keys
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.passive_classes import is_passive_dataclass
 from tq.app.serialization.roundtrip import find_difference
@@ -424,7 +432,9 @@ class MappingConverter(Converter):
         """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""
         if self._is_flat(value):
             return value.copy()
-        check_instance(value, Mapping, self._name)
+        if value.__class__ is not dict:
+            check_instance(value, Mapping, self._name)
+            warn_of_repeated_keys(value)
         rows = self._convert_entries(self._key.to_json, self._item.to_json, value.items())
         return (
             dict(rows) if all(key.__class__ is str for key, _ in rows) else {ENTRIES_TAG: [list(row) for row in rows]}
@@ -627,7 +637,9 @@ class TypedDictConverter(Converter):
         self.has_user_class = any(converter.has_user_class for converter in converters.values())
 
     def to_json(self, value: Any) -> Any:
-        check_instance(value, dict, self._cls.__name__)
+        if value.__class__ is not dict:
+            check_instance(value, dict, self._cls.__name__)
+            warn_of_repeated_keys(value)
         return self._convert_fields(value, lambda converter: converter.to_json)
 
     def coerce(self, value: Any) -> Any:
@@ -692,6 +704,8 @@ def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
 
 def check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
     if not isinstance(value, cls):
+        if isinstance(cls, type) and cls.__name__ == value.__class__.__name__:
+            raise ConversionError(describe_namesake(cls, value.__class__))
         raise _wrong_class_error(value, name)
 
 

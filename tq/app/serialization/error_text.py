@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import types
 import typing
 from typing import Any, Final, get_args, get_origin
@@ -11,6 +12,7 @@ JSON_TYPE_NAMES: Final = {
         "a string", int: "a number", float: "a number", bool: "true or false", type(None): "null", list: "a list", dict: "an object",
 }  # fmt: skip
 """How messages refer to each type of JSON value."""
+_COMMON_NAMES: Final = frozenset({"UUID", "Decimal", "Fraction", "Path", "date", "datetime", "time", "timedelta"})
 
 
 def format_location(key: object) -> str:
@@ -29,6 +31,26 @@ def with_article(cls: type) -> str:
     # NumPy's `bool` would be mistaken for Python's.
     name = f"NumPy {cls.__name__}" if cls.__module__ == "numpy" else cls.__name__
     return f"{'an' if name[:1].lower() in 'aeio' else 'a'} {name}"
+
+
+def class_name(cls: type) -> str:
+    """Return a class's name, with its module if it could be mistaken for a standard class that tq supports."""
+    is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
+    return _full_name(cls) if cls.__name__ in _COMMON_NAMES and not is_standard else cls.__name__
+
+
+def describe_namesake(expected: type, actual: type) -> str:
+    """Explain that a value's class is not the expected one, although both have the same name."""
+    if _full_name(expected) == _full_name(actual):
+        return (
+            f"the value belongs to another definition of {_full_name(expected)}. Create the value after its module "
+            "has been reloaded, and define the class only once"
+        )
+    return f"must be {_full_name(expected)}, not {_full_name(actual)}. Convert it to that class"
+
+
+def _full_name(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 def json_type_name(value: Any) -> str:

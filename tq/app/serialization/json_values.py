@@ -14,8 +14,9 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
-from tq.app.serialization.error_text import format_location, short_repr
+from tq.app.serialization.error_text import class_name, format_location, short_repr
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
+from tq.app.serialization.lossy_containers import warn_of_lost_keys, warn_of_repeated_keys
 from tq.app.serialization.numpy_scalars import from_numpy
 from tq.errors import RemoteError
 
@@ -68,8 +69,12 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
         return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     # Here and below, a subclass is accepted because it comes back as an equal instance of its base class.
     if isinstance(value, list):
+        if cls is not list:
+            warn_of_lost_keys(value)
         return _find_problem_in_list(value, depth)
     if isinstance(value, dict):
+        if cls is not dict:
+            warn_of_repeated_keys(value)
         return _find_problem_in_dict(value, depth)
     if isinstance(value, (str, int)) and not isinstance(value, enum.Enum):
         return None
@@ -78,7 +83,7 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
     if (builtin := from_numpy(value)) is not value:
         name = type(builtin).__name__
         return Problem("", f"a NumPy {cls.__name__} needs a type hint. Declare it as `{name}`, or call its `.item()`")
-    return Problem("", f"a value of type {cls.__name__} cannot be serialized as JSON. {_advice_for_value(value)}")
+    return Problem("", f"a value of type {class_name(cls)} cannot be serialized as JSON. {_advice_for_value(value)}")
 
 
 def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
@@ -125,8 +130,10 @@ def _advice_for_value(value: object) -> str:
             return "Add a `bytes` type hint, or use a custom codec"
         case Mapping():
             return "Convert it to a dict, or use a custom codec"
+        case _ if hasattr(value.__class__, "keys"):  # A database row.
+            return "Convert it to a dict with `dict()`, or use a custom codec"
         # Flags and Pydantic models are iterable too.
         case Iterable() if not isinstance(value, enum.Enum) and not hasattr(value, "model_dump"):
             return "Convert it to a list, or use a custom codec"
         case _:
-            return "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. Otherwise use plain data, such as a dict or a database record's ID"
+            return "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. Otherwise use plain data, such as its `str()`, a dict or a database record's ID"

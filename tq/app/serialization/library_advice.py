@@ -7,6 +7,7 @@ from typing import Final
 MISSING_VALUE_ADVICE: Final = "Replace it with None, and allow None in its type hint, as in `float | None`"
 _ROUNDING: Final = 'and remove any nanoseconds with `.round("us")`'
 _ADVICE: Final = {
+    ("bson", "ObjectId"): "Convert it with `str()`, and declare `str`",
     ("django", "Promise"): "Convert the lazy string with `str()`",
     ("numpy", "datetime64"): "Convert it to a timezone-aware `datetime`, and declare that type",
     ("numpy", "ndarray"): "Send its `.tolist()` and declare a list, as in `list[float]`, or use a custom codec",
@@ -21,6 +22,7 @@ _ADVICE: Final = {
     ("pandas", "Series"): "Send its `.tolist()` and declare a list, as in `list[float]`, or use a custom codec",
     ("pandas", "Timedelta"): f"Declare it as `timedelta`, {_ROUNDING}",
     ("pandas", "Timestamp"): f"Declare it as `datetime`, {_ROUNDING}",
+    ("uuid_utils", "UUID"): "Create it with `uuid_utils.compat`, which returns a `uuid.UUID`, and declare that type",
 }
 """The advice by top-level package and class name. It applies both to a value and to a declared type."""
 

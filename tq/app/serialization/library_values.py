@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 from operator import is_
 from typing import Any
 
+from tq.app.serialization.lossy_containers import warn_of_repeated_keys
 from tq.app.serialization.numpy_scalars import from_numpy
 from tq.app.serialization.pydantic_models import is_model
 
@@ -47,7 +48,10 @@ def coerce_dict(original: Mapping[Any, Any], new_keys: Iterable[Any], new_values
     """Return a dict with the new keys and values, unless some of the keys have become equal."""
     coerced = dict(zip(new_keys, new_values, strict=True))
     is_unchanged = all(map(is_, original, coerced)) and all(map(is_, original.values(), coerced.values()))
-    return original if is_unchanged or len(coerced) != len(original) else coerced
+    if is_unchanged or len(coerced) != len(original):
+        return original
+    warn_of_repeated_keys(original)
+    return coerced
 
 
 def coerce_fields(original: Any, new_fields: Mapping[str, Any]) -> Any:

@@ -65,7 +65,7 @@ CASES = [
     (np.datetime64("2026-01-02"), [Any, np.datetime64, datetime], "timezone-aware", NOW, datetime),
     (np.timedelta64(1, "s"), [Any, timedelta], "`timedelta`", timedelta(seconds=1), timedelta),
     (lazystr("Hello"), [Any, str], "str()", str(lazystr("Hello")), str),
-    (Moment(2026, 1, 2, tzinfo=UTC), [datetime], "Convert it", NOW, datetime),
+    (Moment(2026, 1, 2, tzinfo=UTC), [Moment], "`datetime`", Moment(2026, 1, 2, tzinfo=UTC), datetime),
     (Dog("Rex"), [Animal], "actual type", Dog("Rex"), Dog),
     (NOW, [date], ".date()", NOW.date(), date),
     (time(tzinfo=ZoneInfo("Europe/Berlin")), [time], "a datetime", NOW, datetime),
