@@ -60,14 +60,16 @@ def test_sigterm_checkpoints_all_applied_entries(sandbox: Sandbox) -> None:
 
 
 def test_stopping_broker_sends_goaway_and_responds_to_pending_requests(sandbox: Sandbox) -> None:
-    broker = sandbox.broker(SHORT_LEASES)
+    # The worker sends no heartbeats, so a short session would expire on a busy machine.
+    broker = sandbox.broker({**SHORT_LEASES, "leases": {"session_ms": 120_000}})
     broker.start_ready()
     ids = {rid: uuid.uuid4().bytes for rid in range(10, 910)}
     session = uuid.uuid4().bytes
     with Wire(broker.address) as wire, Wire(broker.address) as worker:
         worker.send(m.RegisterWorker(1, session, "w", ["none"], ["q"], {}))
         worker.receive(1)
-        worker.send(m.ClaimTask(2, session, 1, ["q"], 1, 20_000))
+        worker.send(m.ClaimTask(2, session, 1, ["q"], 1, 20_000), m.Ping(3))
+        assert [reply.rid for reply in worker.receive(1)] == [3], "the broker has received the claim before the ping"
         wire.send(*(m.SubmitTask(rid, [encode(Spec(id, "t", b"x"))]) for rid, id in ids.items()))
         first = wire.receive(1)[0]
         broker.terminate()
