@@ -38,7 +38,7 @@ def run_mypy() -> ErrorCodes:
         "--hide-error-context",
     ]
     done = subprocess.run(
-        [*argv, "--disable-error-code=unused-ignore", *(str(path.relative_to(ROOT)) for path in FILES)],
+        [*argv, *(str(path.relative_to(ROOT)) for path in FILES)],
         cwd=ROOT, capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode in (0, 1), done.stdout + done.stderr
@@ -46,7 +46,8 @@ def run_mypy() -> ErrorCodes:
     for path, line, code in re.findall(
         r"^tests/integration/typing/(\w+\.py):(\d+): error: .*\[([\w-]+)\]$", done.stdout, re.MULTILINE
     ):
-        found[path].setdefault(int(line), set()).add(code)
+        if code != "unused-ignore":  # Disabling this code would keep mypy from using the cache of `make check`.
+            found[path].setdefault(int(line), set()).add(code)
     return found
 
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import fcntl
 from pathlib import Path
 
 import attrs
@@ -22,5 +23,12 @@ class Old:
 
 @pytest.fixture(scope="session", params=released.RELEASES, ids=lambda release: release.commit)
 def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Old:
+    """A release whose directory all tests and worker processes share, so that its modules are compiled only once."""
     release = request.param
-    return Old(release, released.unpack(tmp_path_factory.mktemp(release.commit), release.commit))
+    own = tmp_path_factory.getbasetemp()
+    code = (own.parent if hasattr(request.config, "workerinput") else own) / f"release-{release.commit}"
+    with code.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not code.exists():
+            released.unpack(tmp_path_factory.mktemp(release.commit), release.commit).rename(code)
+    return Old(release, code)
