@@ -19,6 +19,8 @@ from tq.bench import processes
 from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 
 FIRST_MODULES = (
+    "tests/integration/cluster/frameworks/test_django_guide.py",
+    "tests/integration/upgrade/test_upgrade_guide.py",
     "tests/integration/cluster/tools/test_torture.py",
     "tests/simulation/cluster/test_cluster_random.py",
     "tests/simulation/statemachine/test_model.py",
@@ -49,6 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
     os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
     config.addinivalue_line("markers", "release: runs in `make test-release` instead of CI")
+    config.addinivalue_line("markers", "rotating: see tests/support/rotation.py")
     config.addinivalue_line("markers", "roles(app, worker, reason): see tests/support/restricted_keys.py")
     config.addinivalue_line("markers", "no_keys(reason): see tests/support/restricted_keys.py")
     processes.spawn = fork_server.spawn

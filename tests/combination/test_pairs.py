@@ -1,4 +1,4 @@
-"""Every operation under every circumstance. CI runs half of the pairs, and ``make test-release`` runs the others.
+"""Every operation under every circumstance. CI runs a fifth of the pairs, which depends on the commit.
 
 Starting and ending a run costs more than most operations, so several operations share a program. To check each pair on
 its own and with faults at each point, run ``python -m tests.combination --pairs``.
@@ -12,7 +12,9 @@ from tests.combination.case import Case
 from tests.combination.circumstances import CIRCUMSTANCES, compose
 from tests.combination.operations import OPERATIONS
 from tests.combination.triggers import EVERY_POINT
+from tests.support.rotation import rotating_shares
 
+SHARES = 5
 OPERATIONS_PER_PROGRAM = 10
 FAULTS_DURING_OPERATIONS = ("codec call", "cancel_and_retry", "wait_then_answer")
 """The other faults come at the end, where they affect the replay or compensation of every operation in the program."""
@@ -25,16 +27,16 @@ def one_run(kind, points):
     return [points[len(points) // 2] if kind in FAULTS_DURING_OPERATIONS else points[-1]]
 
 
-@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.release)])
+@pytest.mark.parametrize("share", rotating_shares(SHARES))
 @pytest.mark.parametrize("circumstance", CIRCUMSTANCES)
-def test_operations_behave_as_in_their_plain_runs(checker, circumstance, half):
+def test_operations_behave_as_in_their_plain_runs(checker, circumstance, share):
     operations = [operation for operation in OPERATIONS if Case((operation,), (circumstance,)).is_checkable]
     size = OPERATIONS_PER_PROGRAM if compose([circumstance]).has_first_step else 1
     cases = [
         Case(tuple(operations[start : start + size]), (circumstance,)) for start in range(0, len(operations), size)
     ]
-    first = (list(CIRCUMSTANCES).index(circumstance) + half) % 2  # Each half then covers all operations.
-    failures = [failure for case in cases[first::2] for failure in checker.check(case, one_run)]
+    first = (list(CIRCUMSTANCES).index(circumstance) + share) % SHARES  # Each share then covers all operations.
+    failures = [failure for case in cases[first::SHARES] for failure in checker.check(case, one_run)]
     assert not failures, "\n".join(map(str, failures))
 
 

@@ -30,14 +30,12 @@ PATHS = (
     # The errors and values of libraries that CI does not install.
     "tests/integration/libraries/",
     # Long tests whose subject another test in CI covers.
-    "tests/integration/cluster/frameworks/test_django_guide.py",
     "tests/integration/cluster/manual/test_multi_tenant_deploy.py",
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
     "tests/integration/cluster/workers/test_crashing_backlog.py",
     "tests/integration/language_models/test_large_document.py",
     "tests/integration/upgrade/test_cleanup.py",
-    "tests/integration/upgrade/test_upgrade_guide.py",
     "tests/simulation/cluster/test_verify.py::test_more_nodes",
     "tests/integration/upgrade/test_step_errors.py",
     "tests/system/powerloss/test_small_disk.py",
@@ -49,4 +47,4 @@ PATHS = (
 def is_release_only(item: pytest.Item) -> bool:
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
     runs_older_release = any(isinstance(value, Release) and value != PREVIOUS for value in parameters)
-    return runs_older_release or item.nodeid.startswith(PATHS)
+    return runs_older_release or item.nodeid.startswith(PATHS) or item.get_closest_marker("release") is not None

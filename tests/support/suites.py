@@ -45,12 +45,14 @@ COSTLY_TESTS_FILE = Path(__file__).with_name("costly_tests.txt")
 """The core's test functions that take too much CPU time for the quick suite. ``make test-costs`` writes the list."""
 
 
-def suite_of(item: pytest.Item) -> str:
+def suites_of(item: pytest.Item) -> tuple[str, ...]:
     if item.nodeid.startswith(UNIT_TESTS):
-        return "quick" if item.nodeid.startswith(CORE_TESTS) and _is_cheap(item) else "unit"
+        return ("quick",) if item.nodeid.startswith(CORE_TESTS) and _is_cheap(item) else ("unit",)
+    if item.get_closest_marker("rotating"):  # The commit that is released may have another turn.
+        return ("integration", "release")
     if is_release_only(item):
-        return "release"
-    return "quick" if item.nodeid.startswith(SMOKE_TESTS) and _is_cheap(item) else "integration"
+        return ("release",)
+    return ("quick",) if item.nodeid.startswith(SMOKE_TESTS) and _is_cheap(item) else ("integration",)
 
 
 def function_id(test_id: str) -> str:
@@ -77,7 +79,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)  # Hypothesis parses all of tq if its hook finds a property test.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if suite := config.getoption("suite"):
-        others = {item for item in items if suite_of(item) != suite}
+        others = {item for item in items if suite not in suites_of(item)}
         config.hook.pytest_deselected(items=list(others))
         items[:] = [item for item in items if item not in others]
 

@@ -83,7 +83,7 @@ SETUPS = [
     pytest.param(Setup("tq", "celery", "tq"), marks=pytest.mark.short),
     pytest.param(Setup("tq", "tq", "redis"), marks=pytest.mark.short),
     Setup("tq", "celery", "redis"),
-    Setup("tq", "tq", "tq"),
+    pytest.param(Setup("tq", "tq", "tq"), marks=pytest.mark.short),
 ]
 
 

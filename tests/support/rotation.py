@@ -1,0 +1,16 @@
+"""Divides a large table of cases into shares, of which CI runs one for each commit. A release runs all of them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.revision import revision
+
+
+def rotating_shares(count: int) -> list[object]:
+    """Return the numbers below ``count`` as test parameters. The commit's hash selects the one that CI runs."""
+    turn = int((revision() or "0").partition("+")[0], 16) % count
+    return [
+        pytest.param(share, marks=pytest.mark.rotating if share == turn else pytest.mark.release)
+        for share in range(count)
+    ]
