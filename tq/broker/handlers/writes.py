@@ -22,6 +22,7 @@ from tq.broker.core.histogram import Histogram
 from tq.broker.core.request_limits import check_batch_bytes, check_range, check_value_count, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.handlers.bulk_jobs import JobHandlers, job_to_array
+from tq.broker.handlers.conflicts import explain_conflicts
 from tq.broker.handlers.parent_task import can_retain_for
 from tq.broker.handlers.sliced_requests import propose_in_slices
 from tq.broker.leader.admission import Admission
@@ -115,8 +116,12 @@ class WriteHandlers:
         def reply(result: Any, index: int) -> m.Message:
             self._submit_latency.observe(self._clock.monotonic_s() - started_s)
             # With groups, the result has two lists: one item per task, and one per group. Otherwise it is the first.
-            item_lists = result if groups else [result]
-            return m.SubmitReply(rid, index, *(item_lists if redact_items is None else map(redact_items, item_lists)))
+            items, group_items = result if groups else (result, None)
+            if redact_items is not None:
+                items, group_items = redact_items(items), group_items and redact_items(group_items)
+            if any(items):
+                items = explain_conflicts(self._replica, specs, items)
+            return m.SubmitReply(rid, index, items, group_items)
 
         if groups:
             submitting_task = message.by  # A running task that adds members to its own group, or None.
@@ -198,7 +203,8 @@ class WriteHandlers:
         not_done_item = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
 
         def reply(results: Any, index: int) -> m.Message:
-            proposed_items = iter(results if redact_items is None else redact_items(results))
+            visible_items = results if redact_items is None else redact_items(results)
+            proposed_items = iter(explain_conflicts(self._replica, accepted, visible_items))
             items = [
                 _rejected_item(rejected[position]) if position in rejected else next(proposed_items, not_done_item)
                 for position in range(len(specs))

@@ -27,7 +27,7 @@ from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.durable import earlier_runs, references, step_copy, step_log, suspend
 from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.retention import content_hash, original_content_hash
+from tq.statemachine.tasks.retention import as_compared, content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import read_spec, release_inputs, to_pending
 from tq.statemachine.workflows import inputs
@@ -59,7 +59,7 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> stored_text.Broke
     if original_content_hash(txn, task.id) is None:
         # Dependencies and inputs are stored separately from the spec. Put them back, to hash what was submitted.
         submitted = spec._replace(depends_on=read_edges(txn, task.id), inputs=inputs.read_inputs(txn, task.id))
-        txn.put(Table.KEYS, keys.original_content(task.id), content_hash(submitted))
+        txn.put(Table.KEYS, keys.original_content(task.id), content_hash(as_compared(submitted, ctx.state_format)))
     txn.put(Table.SPECS, task.id, raw)
     task.spec_bytes = len(raw)
     task.flags |= t.HAS_EXTENDED_OPTIONS  # Claims must handle this task individually, not in bulk.

@@ -17,7 +17,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits, task_limits
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT
-from tq.statemachine.tasks.retention import content_hash, submitted_content_hash
+from tq.statemachine.tasks.retention import as_compared, content_hash, submitted_content_hash
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.inputs import read_inputs
@@ -82,7 +82,7 @@ def _add_keys(ctx: ApplyContext, task: Task, fields: dict[str, Any]) -> None:
     parse(raw)
     if submitted_content_hash(txn, task.id) is None:
         submitted = original._replace(depends_on=read_edges(txn, task.id), inputs=read_inputs(txn, task.id))
-        txn.put(Table.KEYS, keys.submitted_content(task.id), content_hash(submitted))
+        txn.put(Table.KEYS, keys.submitted_content(task.id), content_hash(as_compared(submitted, ctx.state_format)))
     txn.put(Table.SPECS, task.id, raw)
     task.spec_bytes = len(raw)
     task_limits.attach(task)

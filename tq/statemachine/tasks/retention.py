@@ -24,6 +24,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse, split_payload
+from tq.model.trace_headers import spec_without_trace
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history, values
 from tq.statemachine.commands import Timer
@@ -34,6 +35,7 @@ from tq.statemachine.log_formats import (
     KEYED_PROMISES_FORMAT,
     SIGNALS_FORMAT,
     SMALL_SLICES_FORMAT,
+    TRACE_HEADERS_FORMAT,
     WORKFLOW_RULES_FORMAT,
 )
 from tq.statemachine.settings import Settings
@@ -80,7 +82,12 @@ def content_hash(spec: Spec) -> bytes:
     return digest.digest()
 
 
-def hash_stored_specs(specs: Iterable[bytes]) -> list[tuple[bytes, str | None]]:
+def as_compared(spec: Spec, state_format: int) -> Spec:
+    """Return a task in the form that is compared with a repeated submission, or hashed for that purpose."""
+    return spec_without_trace(spec) if state_format >= TRACE_HEADERS_FORMAT else spec
+
+
+def hash_stored_specs(specs: Iterable[bytes], state_format: int = 1) -> list[tuple[bytes, str | None]]:
     """Return the content hash and the idempotency key of each valid encoded task.
 
     The tasks of one function usually differ only in their ID and payload, so only the first of them is parsed.
@@ -91,7 +98,7 @@ def hash_stored_specs(specs: Iterable[bytes]) -> list[tuple[bytes, str | None]]:
         template, payload = split_payload(raw) or (b"", b"")
         known = templates.get(template)
         if known is None:
-            spec = parse(raw)
+            spec = as_compared(parse(raw), state_format)
             if spec.promise or not template:
                 results.append((content_hash(spec), spec.idempotency_key))
                 continue
@@ -156,7 +163,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     key = spec.idempotency_key
     keyed_promises.remove(txn, task)
     if not (keyed_promises.is_keyed(spec) and (is_explicit or ctx.state_format >= KEYED_PROMISES_FORMAT)):
-        content = submitted_content_hash(txn, task.id) or content_hash(spec)
+        content = submitted_content_hash(txn, task.id) or content_hash(as_compared(spec, ctx.state_format))
         tombstones.add_tasks(ctx, [(task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)])
     delete_state_rows(ctx, task)
     # A task that debouncing replaced is linked to its replacement, so unlink it.
@@ -229,7 +236,7 @@ def _delete_in_bulk(ctx: ApplyContext, ids: list[bytes], headers: list[tuple[int
     """Replace tasks with tombstones. ``headers`` has their ``PURGE_FIELDS``, which are handled by column for speed."""
     txn = ctx.txn
     _, states, flag_sets, reasons, priorities, queues, types, _, fences, end_times = zip(*headers, strict=True)
-    contents, idempotency_keys = zip(*hash_stored_specs(specs), strict=True)
+    contents, idempotency_keys = zip(*hash_stored_specs(specs, ctx.state_format), strict=True)
     if txn.first(Table.KEYS, keys.submitted_content(), keys.prefix_end(keys.submitted_content()) or b""):
         row_keys = list(map(keys.submitted_content, ids))
         submitted = txn.get_many(Table.KEYS, row_keys)

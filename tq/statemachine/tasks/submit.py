@@ -53,11 +53,11 @@ from tq.statemachine.limits import fairness, key_limits, task_limits
 from tq.statemachine.log_formats import MANIFESTS_FORMAT, SMALL_SLICES_FORMAT
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
-from tq.statemachine.tasks import debounce, tombstones, unique_ttl
+from tq.statemachine.tasks import debounce, repeats, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.batch_order import sort_topologically
 from tq.statemachine.tasks.id_resolution import IdResolver, RootCause, with_resolved_parents
-from tq.statemachine.tasks.retention import content_hash, submitted_content_hash
+from tq.statemachine.tasks.retention import as_compared, content_hash
 from tq.statemachine.tasks.task import (
     BAND_BY_PRIORITY,
     FRONT,
@@ -71,8 +71,7 @@ from tq.statemachine.tasks.task import (
 from tq.statemachine.tasks.transitions import emit, enqueue, load, to_final
 from tq.statemachine.workflows import group
 from tq.statemachine.workflows.dependencies import begin_waiting, retain_replacement
-from tq.statemachine.workflows.edge_rows import read_edges
-from tq.statemachine.workflows.inputs import is_result_gone, read_inputs
+from tq.statemachine.workflows.inputs import is_result_gone
 from tq.statemachine.workflows.submit_groups import GroupSubmission, inherit_membership
 from tq.store import keys
 from tq.store.tables import Table
@@ -95,7 +94,6 @@ _TTL_DEFAULT: Final = limits.RESULT_TTL_MS_DEFAULT
 _RETRY_DEFAULT: Final = Retry()
 _HEADER_PARTS: Final = struct.Struct(f">{FRONT_BYTES - 4}sI{HEADER_BYTES - FRONT_BYTES - 4}sI")
 CYCLE_IDS_SHOWN: Final = 10  # The number of IDs shown in the error for a cycle.
-_SPEC_MARGIN_BYTES: Final = limits.MIB  # More than any encoding of a spec needs in addition to its payload.
 _SMALL_SPEC_BYTES_MAX: Final = 16 * limits.KIB
 _CREATED: Final = int(EventKind.CREATED)
 _REJECTIONS: Final = frozenset(
@@ -538,14 +536,14 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     if state is not None:
         if idempotent_id is not None and idempotent_id != spec.id:
             return _conflict_item(state, spec.id, stored_text.ID_AND_KEY_DIFFER())
-        if _has_same_content(ctx.txn, batch, spec.id, _as_submitted(batch, spec, raw), raw):
+        if _has_same_content(ctx, batch, spec.id, _as_submitted(batch, spec, raw), raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
         return _conflict_item(state, spec.id, stored_text.ID_TAKEN())
     if idempotent_id is not None:
         state = _find_state(ctx.txn, batch, idempotent_id)
         if state is None:
             raise AssertionError(f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist")
-        if _has_same_content(ctx.txn, batch, idempotent_id, _as_submitted(batch, spec, raw), raw=b""):
+        if _has_same_content(ctx, batch, idempotent_id, _as_submitted(batch, spec, raw), raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
         return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
     if spec.unique is not None:
@@ -634,7 +632,7 @@ def _accept(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec, raw: bytes) ->
         state = State.SCHEDULED if _due_ms(ctx, spec) > ctx.time_ms else State.PENDING
     batch.created[spec.id] = (spec, raw, state)
     if batch.originals and raw in batch.originals:
-        batch.submitted_hashes[spec.id] = content_hash(_as_submitted(batch, spec, raw))
+        batch.submitted_hashes[spec.id] = content_hash(as_compared(_as_submitted(batch, spec, raw), ctx.state_format))
     batch.has_debounced = batch.has_debounced or spec.debounce is not None
     batch.counts_by_queue[spec.queue] = batch.counts_by_queue.get(spec.queue, 0) + 1
     if spec.idempotency_key is not None:
@@ -695,39 +693,14 @@ def _find_unique_holder(txn: ReadTxn, batch: _AcceptedBatch, key: str) -> bytes 
     return row_key[keys.UNIQUE_HOLDER_ID]
 
 
-def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec, raw: bytes) -> bool:
-    """Return whether the existing task ``id`` has the same content as ``spec``, ignoring the ID.
-
-    The existing task may be earlier in this batch, stored, or purged. Promises are compared by their content hashes,
-    which cover only the type and the queue. ``raw`` is the encoded spec, which allows a quick comparison, or empty.
-    """
-    original = batch.submitted_hashes.get(id) or submitted_content_hash(txn, id)
-    if original is not None:
-        return original == content_hash(spec)
-    created = batch.created.get(id)
-    # The task was accepted earlier in this batch. ``[1:]`` drops the ID, which is the first field of a spec.
-    if created is not None:
-        accepted, _raw, _state = created
-        return accepted[1:] == spec[1:] or (spec.promise and content_hash(accepted) == content_hash(spec))
-    header = txn.get(Table.TASKS, id)
-    # Without this shortcut, a small request could make the broker read a thousand large payloads.
-    is_larger = header is not None and t.unpack(id, header).spec_bytes > len(spec.payload) + _SPEC_MARGIN_BYTES
-    if is_larger and not spec.promise:
-        return False
-    stored = txn.get(Table.SPECS, id)
-    if stored is not None and spec.promise:
-        return content_hash(parse(stored)) == content_hash(spec)
-    if stored is not None:
-        # Dependencies and inputs are stored separately from the spec.
-        if (read_edges(txn, id), read_inputs(txn, id)) != (spec.depends_on, spec.inputs):
-            return False
-        return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]
-    tombstone = tombstones.find(txn, id)
-    if tombstone is None:
-        if group.state_of(txn, id) is None:
-            raise AssertionError(f"task {id.hex()} has neither spec nor tombstone")
-        return False  # The ID belongs to a group.
-    return tombstone.has_content(content_hash(spec))
+def _has_same_content(ctx: ApplyContext, batch: _AcceptedBatch, id: bytes, spec: Spec, raw: bytes) -> bool:
+    """Return whether ``spec`` repeats the task ``id``, which may be earlier in this batch, stored, or purged."""
+    if id in batch.submitted_hashes:
+        return batch.submitted_hashes[id] == content_hash(as_compared(spec, ctx.state_format))
+    if id in batch.created:
+        accepted, _raw, _state = batch.created[id]
+        return repeats.has_same_content(accepted, spec, ctx.state_format)
+    return repeats.is_repeat(ctx.txn, id, spec, raw, ctx.state_format)
 
 
 def _reserve_names(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec) -> TqError | None:

@@ -1,0 +1,39 @@
+"""Adds the parts that differ to the conflicts in the response to a submission.
+
+The state machine does not do this, because it stores some of its errors, and every release must store the same ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from tq.broker.replica.replica import Replica
+from tq.errors import Conflict, TqError, from_wire, to_wire
+from tq.model.enums import SubmitOutcome
+from tq.model.task_spec import parse
+from tq.statemachine.tasks.repeats import find_differences
+
+EXPLAINED_MAX: Final = 100  # Each explanation reads a stored task.
+PARTS_MAX: Final = 5
+PART_CHARS_MAX: Final = 80
+
+
+def explain_conflicts(replica: Replica, specs: Sequence[bytes], items: list[Any]) -> list[Any]:
+    """Return the response items of ``specs``, in which each conflict with a stored task lists the parts that differ.
+
+    An item that names no existing task, as after the removal of hidden tasks, is unchanged.
+    """
+    explained = list(items)
+    conflicts = [(at, item) for at, item in enumerate(items) if item and item[0] == SubmitOutcome.CONFLICT]
+    for position, (outcome, state, id, wire_error) in conflicts[:EXPLAINED_MAX]:
+        parts = [] if id is None else find_differences(replica.txn, id, parse(specs[position]), replica.machine.format)
+        if parts:
+            explained[position] = [outcome, state, id, to_wire(_with_parts(from_wire(wire_error), parts))]
+    return explained
+
+
+def _with_parts(error: TqError, parts: list[str]) -> Conflict:
+    shown = [part[:PART_CHARS_MAX] for part in parts[:PARTS_MAX]]
+    names = ", ".join(["the payload (arguments)" if part == "payload" else f"`{part}`" for part in shown])
+    return Conflict(f"{error.message}. The tasks differ in {names}", detail={**error.detail, "differs": shown})
