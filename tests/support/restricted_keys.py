@@ -38,6 +38,13 @@ class CallersClient:
             # `inline` installs its callback later.
             client.driver.on_work_submitted = lambda requests: admin.driver.on_work_submitted(requests)
 
+    def with_middleware_of(self, client: SimulatedClient) -> CallersClient:
+        chain, view = client._gate._chain, object.__new__(CallersClient)
+        assert chain is not None
+        in_task, in_test = self._in_task._with_middleware(chain), self._in_test._with_middleware(chain)
+        vars(view).update(vars(self), _in_task=in_task, _in_test=in_test)
+        return view
+
     @property  # type: ignore[misc]  # An app checks the type of its client.
     def __class__(self) -> Any:
         return SimulatedClient
@@ -58,7 +65,7 @@ def restricted_keys(request: pytest.FixtureRequest) -> Iterator[None]:
         simulation.client.for_apps = CallersClient(simulation, **roles)
 
     def use(app: App, client: Any) -> Any:
-        return use_client(app, client.for_apps if "for_apps" in dir(client) else client)
+        return use_client(app, client.for_apps.with_middleware_of(client) if "for_apps" in dir(client) else client)
 
     def worker(simulation: Any, app: Any, **options: Any) -> Any:
         return start_worker(simulation, app, **{"api_key": simulation.client.for_apps.worker_key, **options})

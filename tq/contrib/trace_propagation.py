@@ -8,9 +8,10 @@ from typing import Final
 import attrs
 
 from tq import limits
+from tq.client.restricted_hooks import note_trace_headers
 from tq.client.specs import TaskSpec
+from tq.model.trace_headers import BAGGAGE
 
-BAGGAGE: Final = "baggage"
 TRACE_IDS: Final = ("traceparent", "sentry-trace")
 
 
@@ -21,6 +22,7 @@ def add_trace_context(spec: TaskSpec, context: Mapping[str, str]) -> TaskSpec:
     IDs are added first. The ``baggage`` header is a list of key-value pairs to which both Sentry and OpenTelemetry
     contribute, so it is merged instead of replaced.
     """
+    note_trace_headers(context)
     headers = dict(spec.headers or {})
     size = sum(map(_count_bytes, headers.items()))
     for name in sorted(context, key=lambda name: name not in TRACE_IDS):

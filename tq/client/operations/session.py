@@ -18,6 +18,7 @@ from typing import Any, Final
 from tq import limits
 from tq.client import decode
 from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
+from tq.client.gate import Gate
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import Beat, CancelRequest, Grant, Outcome, decode_error, state_name
 from tq.client.operations.base import BaseOperations
@@ -244,7 +245,8 @@ class SessionOperations:
         Returns:
             One entry per schedule, in order: None if it was accepted, or the error if it was rejected.
         """
-        plans = [[spec.name, encode_schedule(spec)] for spec in validate_cron_specs(crons)]
+        gate = Gate(None, self._operations.clock)  # A declaration has no caller, so no middleware applies.
+        plans = [[spec.name, encode_schedule(spec, gate)] for spec in validate_cron_specs(crons)]
         reply = yield from self._operations.request(
             lambda rid: m.DeclareCrons(rid, self.id, plans), m.DeclareCronsReply, timeout
         )

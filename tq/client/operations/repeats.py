@@ -1,0 +1,65 @@
+"""Resolves a conflict between two submissions of one call that differ only in volatile headers, such as a request ID.
+
+The client reads the existing task, and submits again with that task's volatile headers. The brokers thus still compare
+everything else, so another tenant's task stays a conflict. Brokers ignore trace headers themselves, but not before
+their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tq.client.effects import Operation
+from tq.client.models import Submitted
+from tq.client.operations.base import BaseOperations
+from tq.errors import NotFound, PermissionDenied
+from tq.model.task_spec import Spec, encode_with, options_of, parse_each
+from tq.model.trace_headers import as_repeat_of, spec_without_trace
+from tq.protocol import messages as m
+from tq.util.seconds import Seconds
+
+Send = Callable[[list[bytes]], Operation[list[Submitted]]]
+"""Submits encoded tasks, and returns their outcomes followed by those of any groups."""
+
+
+def resolve_repeats(
+    operations: BaseOperations, raws: list[bytes], outcomes: list[Submitted], send: Send, timeout: Seconds | None
+) -> Operation[list[Submitted]]:
+    """Return the ``outcomes`` of the encoded tasks ``raws``, in which the repeats have become duplicates."""
+    conflicts = [position for position, item in enumerate(outcomes[: len(raws)]) if item.outcome == "conflict"]
+    if not conflicts:
+        return outcomes
+    volatile, specs = operations.gate.volatile_headers, parse_each(raws)
+    valid_specs = [spec for spec in specs if isinstance(spec, Spec)]
+    in_batch = {
+        spec.idempotency_key or spec.id: dict(spec.headers) for spec in reversed(valid_specs)
+    }  # The first wins.
+    repeats: dict[int, bytes] = {}
+    for position in conflicts:
+        spec, error = specs[position], outcomes[position].error
+        if not isinstance(spec, Spec) or (not volatile and spec_without_trace(spec) == spec):
+            continue
+        names_task = error is not None and "id" in error.detail
+        headers = (yield from _read_headers(operations, outcomes[position].raw_id, timeout)) if names_task else None
+        if headers is None:  # A rejected atomic batch can repeat one of its own tasks, which was then not stored.
+            headers = in_batch[spec.idempotency_key or spec.id]
+        if (repeat := as_repeat_of(spec, headers, volatile)) != spec:
+            repeats[position] = encode_with(repeat, options_of(raws[position]))
+    if not repeats:
+        return outcomes
+    # The other tasks that were not created are sent too, because dependencies can refer to their IDs.
+    positions = [position for position, raw in enumerate(raws) if raw and outcomes[position].outcome != "created"]
+    items = yield from send([repeats.get(position, raws[position]) for position in positions])
+    latest = dict(zip([*positions, *range(len(raws), len(outcomes))], items, strict=True))
+    return [latest.get(position, item) for position, item in enumerate(outcomes)]
+
+
+def _read_headers(operations: BaseOperations, id: bytes, timeout: Seconds | None) -> Operation[dict[str, str] | None]:
+    """Return the headers of the existing task ``id``, or None if it is not stored or the API key may not read it."""
+    try:
+        reply = yield from operations.request(
+            lambda rid: m.GetTask(rid, id, 0, operations.read_index(), True), m.GetReply, timeout
+        )
+    except (NotFound, PermissionDenied):
+        return None
+    return dict(reply.task.get("headers") or {})

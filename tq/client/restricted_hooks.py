@@ -1,0 +1,107 @@
+"""Calls ``before_submit`` for a task to which middleware can at most add headers.
+
+Existing programs do not expect their middleware to reject or change such a task. An allow-list would stop a saga's
+compensations, and a prefix for unique keys would start a second receiver of a signal. The task's own headers stay too,
+because setting them was the only way to give it a tenant.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.client.specs import TaskSpec, encode
+from tq.model.task_spec import parse
+from tq.model.trace_headers import without_trace
+
+_OWN_PREFIX: Final = "tq-"
+_IS_DEFERRED: Final = ContextVar("tq_is_deferred", default=False)
+_TRACED: Final[ContextVar[set[str] | None]] = ContextVar("tq_traced_headers", default=None)
+
+
+class Route(enum.Enum):
+    """How a task reaches the broker. Each value explains the route's restriction to the user."""
+
+    COMPENSATION = "Middleware can only add headers to a compensation. Set its other options in its declaration."
+    SIGNAL = "Middleware can only add headers to a task that a signal starts. Set its other options with `options()`."
+    SCHEDULE = "Middleware does not apply to a schedule, which outlives its caller. Set its task's options yourself."
+    TEST = "In a test broker, middleware can only add headers. Give the app an `edition` to run it in full."
+
+
+@contextmanager
+def deferring() -> Iterator[None]:
+    """Mark the block's ``before_submit`` calls as being for a task that is submitted later, if at all."""
+    token = _IS_DEFERRED.set(True)
+    try:
+        yield
+    finally:
+        _IS_DEFERRED.reset(token)
+
+
+def is_deferred() -> bool:
+    """Return whether the caller is inside ``deferring``."""
+    return _IS_DEFERRED.get()
+
+
+def note_trace_headers(names: Iterable[str]) -> None:
+    """Record that tq's own tracing has written these headers, so that their omission causes no warning."""
+    if (traced := _TRACED.get()) is not None:
+        traced.update(names)
+
+
+def apply_headers(
+    hook: Callable[[TaskSpec], TaskSpec], spec: TaskSpec, own: Collection[str], route: Route, volatile: Collection[str]
+) -> tuple[TaskSpec, str | None]:
+    """Return the task with the headers from ``hook`` that its route accepts, and a description of what was ignored.
+
+    ``own`` has the names of the headers that the caller set, as opposed to earlier middleware.
+    """
+    before = dict(spec.headers or {})
+    traced: set[str] = set()
+    token = _TRACED.set(traced)
+    try:
+        # The copy protects the task from a hook that modifies the headers in place.
+        result = hook(attrs.evolve(spec, headers=None if spec.headers is None else dict(before)))
+        after = dict(result.headers or {})
+        changed = {name: value for name, value in after.items() if before.get(name) != value}
+        headers = before | {name: value for name, value in changed.items() if name not in own or name in traced}
+        if changed:
+            _check_headers(headers)
+    except Exception as error:  # noqa: BLE001 - middleware can raise anything
+        return spec, f"the exception {type(error).__name__}"
+    finally:
+        _TRACED.reset(token)
+    is_keyed = spec.idempotency_key is not None
+    if route is Route.SCHEDULE or (is_keyed and route is not Route.TEST):
+        headers = before  # The broker compares a keyed task later, when no client can resolve a conflict.
+    elif is_keyed:
+        old, new = without_trace(before), without_trace(headers)
+        headers = before | {
+            name: headers[name] for name in headers if name in volatile or old.get(name) == new.get(name)
+        }
+    extended = spec if headers == before else attrs.evolve(spec, headers=headers)
+    removed = [name for name in before if name not in after and not name.startswith(_OWN_PREFIX)]
+    omitted = [name for name, value in changed.items() if headers.get(name) != value and name not in traced]
+    if options := [name for name in attrs.fields_dict(TaskSpec) if name != "headers" and _differs(name, spec, result)]:
+        return extended, f"a change of `{options[0]}`"
+    if omitted and is_keyed and route is not Route.SCHEDULE:
+        return extended, f"the header {omitted[0]!r} (it could turn a repeat of the idempotency key into a conflict)"
+    if omitted or removed:
+        return extended, f"a change of the header {[*omitted, *removed][0]!r}"
+    return extended, None
+
+
+def _check_headers(headers: dict[str, str]) -> None:
+    """Raise the error with which a broker would reject a task that has these headers."""
+    parse(encode(TaskSpec("task", headers=headers), bytes(limits.ID_BYTES)))
+
+
+def _differs(name: str, spec: TaskSpec, result: TaskSpec) -> bool:
+    old, new = getattr(spec, name), getattr(result, name)
+    return old is not new and old != new
