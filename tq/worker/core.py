@@ -64,6 +64,7 @@ from tq.worker.session.queue_warnings import (
     QueueNameChecker,
 )
 from tq.worker.session.reports import REPORT_LINGER_MS, OutcomeReporter
+from tq.worker.session.retention_warning import SHORT_RETENTION_EVENT, RetentionChecker
 from tq.worker.session.retransmit import RetransmitQueue
 from tq.worker.session.schedules import ScheduleDeclarer
 from tq.worker.settings import WorkerSettings
@@ -141,6 +142,7 @@ class WorkerCore:
         self._optional_queues = settings.optional_queues
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._published_checker = PublishedQueueChecker(settings.manifest)
+        self._retention_checker = RetentionChecker(settings.manifest)
         self._schedule_declarer = ScheduleDeclarer(settings.manifest.schedules, self._log_event)
         self._declarations = Declarations(settings, handlers, self._log_event)
         self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
@@ -191,6 +193,7 @@ class WorkerCore:
         self._backoff_until_ms = 0
         # Task deadlines are expressed in the cluster's time, so note how it relates to the local clock.
         self.attempts.set_log_time(hello.time_ms)
+        self._retention_checker.on_connected(hello)
         self.side_channel.on_connected([attempt.context for attempt in self.attempts.running.values()])
         self.leader_hint = None
         # The optional features depend on the cluster's version, which may have changed since the last connection.
@@ -277,6 +280,8 @@ class WorkerCore:
             self._backlog.on_reply(message)
             for fields in self._queue_checker.on_reply(message):
                 self._log_event(UNKNOWN_QUEUE_EVENT, fields)
+            for fields in self._retention_checker.on_reply(message):
+                self._log_event(SHORT_RETENTION_EVENT, fields)
         elif isinstance(message, m.WhoAmIReply):
             if warning := self._published_checker.on_reply(message):
                 self._log_event(UNPUBLISHED_QUEUE_EVENT, warning)
@@ -426,6 +431,8 @@ class WorkerCore:
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
+        if self._retention_checker:
+            messages.append(self._retention_checker.create_request(self._next_rid()))
         if self._published_checker:
             messages.append(m.WhoAmI(self._next_rid()))
 

@@ -43,22 +43,46 @@ from tq.worker.session.connection import Connection, connect
 from tq.worker.session.declarations import LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, UNPUBLISHED_QUEUE_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
+from tq.worker.session.retention_warning import SHORT_RETENTION_EVENT
 from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
 LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and then every this many.
 
-WARNING_EVENTS: Final = frozenset({
-    "handler did not stop and still occupies its slot", "task process crashed", "attempt failed",
-    "task paused", "durable task postponed until all brokers are upgraded",
-    "broker rejected an outcome", "could not close the session", "drain timed out, releasing unfinished tasks",
-    "task of an unregistered type released", "task needs a newer version of tq", "session lost",
+APP_WARNING_EVENTS: Final = frozenset(
+    {
+        "task paused",
+        *CLEANUP_HINTS,
+        LIMITS_REJECTED_EVENT,
+        MANIFEST_REJECTED_EVENT,
+        MISSING_OPTIONS_EVENT,
+        OPTIONAL_QUEUES_EVENT,
+        SCHEDULE_REJECTED_EVENT,
+        SHORT_RETENTION_EVENT,
+        UNKNOWN_QUEUE_EVENT,
+        UNPUBLISHED_QUEUE_EVENT,
+        UNREPORTABLE_EVENT,
+        WORKER_REJECTED_EVENT,
+    }
+)
+"""The warnings about an app's code and settings, which test brokers show too."""
+WARNING_EVENTS: Final = APP_WARNING_EVENTS | {
+    "attempt failed",
     "broker is not responding",
-    INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT, SINGLE_ITEMS_EVENT,
-    UNPUBLISHED_QUEUE_EVENT,
-    OPTIONAL_QUEUES_EVENT, *CLEANUP_HINTS,
-    MISSING_OPTIONS_EVENT, LIMITS_REJECTED_EVENT, MANIFEST_REJECTED_EVENT,
-    STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
-})  # fmt: skip
+    "broker rejected an outcome",
+    "could not close the session",
+    "drain timed out, releasing unfinished tasks",
+    "durable task postponed until all brokers are upgraded",
+    "handler did not stop and still occupies its slot",
+    "session lost",
+    "task needs a newer version of tq",
+    "task of an unregistered type released",
+    "task process crashed",
+    INTERNAL_ERROR_EVENT,
+    SCHEDULES_UNSUPPORTED_EVENT,
+    SINGLE_ITEMS_EVENT,
+    STEP_OUTLIVED_EVENT,
+    UPDATE_RETRY_EVENT,
+}
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})
 
 

@@ -107,7 +107,7 @@ class StatusReporter:
                 *self._version_gated_features(),
                 *single_voter_feature,
             ],
-            HELLO_LIMITS,
+            {**HELLO_LIMITS, "finished_keep_ms": context.config.retention.finished_keep_ms},
             # The deduplication window: how long a broker remembers the ID of a deleted task.
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,
