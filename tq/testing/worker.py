@@ -29,11 +29,13 @@ from tq.testing.history import HistoryRecorder
 from tq.testing.loop_handoff import HandoffLoop, LoopResources
 from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
 from tq.testing.trio_loop import TrioLoop
+from tq.testing.warning_log import show_warning
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.batch import split_outcome
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
+from tq.worker.driver import APP_WARNING_EVENTS
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.outer_decorators import warn_about_outer_decorators
@@ -341,8 +343,12 @@ class Worker:
         while attempts.to_stop:
             self._stop_attempt(attempts.to_stop.pop(0))
         attempts.to_kill.clear()  # Simulated handlers cannot be killed, so they keep their slots.
-        self.log_events.extend(self.core.log_events)
-        self.core.log_events.clear()
+        if self.core.log_events:
+            events, self.core.log_events = self.core.log_events, []
+            self.log_events.extend(events)
+            for event, fields in events:
+                if event in APP_WARNING_EVENTS:
+                    show_warning(event, fields)
 
     def _stop_attempt(self, attempt: RunningAttempt) -> None:
         if attempt.handler.is_async:

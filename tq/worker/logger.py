@@ -27,11 +27,11 @@ def get_log() -> Any:
 
 
 @contextmanager
-def pinned_logger() -> Iterator[None]:
-    """Pin the worker's logger to the current structlog configuration, so that the application cannot change it."""
+def pinned_logger(log: Any = None) -> Iterator[None]:
+    """Pin the worker's logger to ``log`` or to the current structlog configuration, which the app may then change."""
     # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
-    _State.log = structlog.get_logger(LOGGER_NAME).bind()
+    previous, _State.log = _State.log, structlog.get_logger(LOGGER_NAME).bind() if log is None else log
     try:
         yield
     finally:
-        _State.log = None
+        _State.log = previous

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
-from tq.statemachine.dropped_work import DroppedWork
+from tq.statemachine.dropped_work import Drop, DroppedWork
 
 NEVER_DUE_EVENT: Final = "task can never start"
 KEY_COLLISION_EVENT: Final = "submission was dropped as a duplicate of a task of another type"
@@ -17,7 +18,13 @@ def log_dropped_work(dropped: DroppedWork, log: Any) -> None:
         if drop.kind == "never_due":
             hint = "its `expires_in` or `deadline` ends before it is due. Both include the delay, so raise the limit"
             log.warning(NEVER_DUE_EVENT, type=drop.type, id=drop.id.hex(), hint=hint)
-        elif drop.holder is not None:
-            _queue, holder_type = drop.holder
-            hint = "all task types share unique keys. Unless this is intended, give each type's keys a prefix"
-            log.warning(KEY_COLLISION_EVENT, type=drop.type, holder=drop.id.hex(), holder_type=holder_type, hint=hint)
+        else:
+            log_key_collision(drop, log.warning)
+
+
+def log_key_collision(drop: Drop, warn: Callable[..., object]) -> None:
+    """Pass an event and its fields to ``warn`` if a task of another type caused the drop."""
+    if drop.holder is not None:
+        _queue, holder_type = drop.holder
+        hint = "all task types share unique keys. Unless this is intended, give each type's keys a prefix"
+        warn(KEY_COLLISION_EVENT, type=drop.type, holder=drop.id.hex(), holder_type=holder_type, hint=hint)

@@ -1,0 +1,136 @@
+"""Test brokers show the warnings about an app that production shows, and none about the faults that a test provokes."""
+
+import itertools
+import logging
+
+import pytest
+
+from tq import App, Retry, current, sleep, step
+from tq.broker.leader.services.log_dropped_work import KEY_COLLISION_EVENT
+from tq.testing import cluster, inline, memory_broker
+from tq.testing.warning_log import UNSERVED_EVENT
+from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
+from tq.worker.session.retention_warning import SHORT_RETENTION_EVENT
+
+DAY = 86_400
+
+
+@pytest.fixture
+def shown(caplog):
+    return lambda: [record.args[0] for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def declare(app, name="work", **options):
+    return app.task(name=name, **options)(lambda: None)
+
+
+def test_repeated_step_is_shown(caplog):
+    app, clock = App(), itertools.count()
+
+    @app.task
+    def sell() -> None:
+        step(lambda at: None, name="charge")(next(clock))
+        if current().attempt == 1:
+            raise ConnectionError
+
+    with inline(app):
+        sell.submit().result()
+    (record,) = caplog.records
+    assert "charge" in record.getMessage()
+
+
+def test_submission_without_the_declared_options_is_shown(shown):
+    app = App()
+    declare(app, retry=Retry(max_attempts=1))
+    with inline(app) as broker:
+        broker.client.submit("work", b"{}", content_type="application/json")
+    assert shown() == [MISSING_OPTIONS_EVENT]
+
+
+def test_collision_of_unique_keys_is_shown(shown):
+    app = App(edition=2027)
+    tasks = [declare(app, name, unique="ada", delay=5) for name in ("digest", "reindex")]
+    with memory_broker() as broker:
+        broker.run(app)
+        for task in tasks:
+            task.submit()
+        broker.advance(2 * DAY)
+    assert shown() == [KEY_COLLISION_EVENT]
+
+
+def test_task_outside_its_declared_queue_is_shown(shown):
+    app = App()
+    declare(app, queue="mail")
+    with memory_broker() as broker:
+        broker.run(app)
+        for _ in range(2):
+            broker.client.submit("work", b"{}", content_type="application/json")
+    assert shown() == [UNSERVED_EVENT]
+
+
+def test_task_that_a_deploy_has_renamed_is_shown(shown):
+    old, new = App(edition=2027), App(edition=2027)
+    task = declare(old, delay=DAY)
+    declare(new, "renamed")
+    with memory_broker() as broker:
+        worker = broker.run(old)
+        task.submit()
+        worker.stop()
+        broker.run(new)
+    assert shown() == [UNSERVED_EVENT]
+
+
+def test_tasks_that_wait_on_purpose_are_not_shown(shown):
+    app = App(edition=2027)
+    work, mail = declare(app), declare(app, "mail", queue="mail")
+    with memory_broker() as broker:
+        broker.use(app)
+        work.submit()
+    with memory_broker() as broker:
+        broker.run(app, queues=["default"])
+        mail.submit()
+        work.options(queue="tenant").submit()
+        work.options(delay=DAY).submit()
+        broker.client.submit("of.another.service", b"")
+        broker.run_until_idle()
+    assert shown() == []
+
+
+def test_provoked_faults_are_not_shown(shown):
+    app = App(edition=2027)
+
+    @step(name="charge", retry=Retry(max_attempts=2))
+    def charge() -> None:
+        if current().attempt == 1:
+            raise ConnectionError
+
+    @app.durable_task
+    def sell() -> None:
+        charge()
+        sleep(5)
+
+    with cluster() as broker:
+        first = broker.run(app)
+        handle = sell.submit()
+        broker.advance(1)
+        first.freeze()
+        broker.kill(broker.leader)
+        broker.advance(120)
+        first.thaw()
+        handle.result()
+    assert shown() == []
+
+
+@pytest.mark.parametrize(
+    ("result_ttl", "keep", "is_shown"),
+    [(90 * DAY, None, True), (90 * DAY, 90 * DAY, False), (3600, None, False), (3600, 60, True), (None, 60, False)],
+)
+def test_result_ttl_beyond_the_retention_is_shown_when_the_worker_starts(shown, result_ttl, keep, is_shown):
+    app = App(edition=2027)
+    declare(app, queue="reports", result_ttl=result_ttl)
+    with memory_broker() as broker:
+        if keep is not None:
+            broker.client.set_queue("reports", finished_keep=keep)
+        broker.run(app)
+        broker.advance(1)
+    assert shown() == [SHORT_RETENTION_EVENT] * is_shown

@@ -1,0 +1,67 @@
+"""Shows a test the warnings about its app that a real worker, a real broker or ``tq doctor`` would show.
+
+They go to the standard ``logging`` module, like the client's warnings, so test runners capture them whatever the app
+has done with structlog. The faults that a test provokes, such as a failed attempt or a lost session, are not shown.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Any, Final
+
+import structlog
+
+from tq import limits
+from tq.broker.leader.services.log_dropped_work import log_key_collision
+from tq.model.declared_options import DEFAULT_QUEUE
+from tq.statemachine.apply import StateMachine
+from tq.statemachine.views import queries
+from tq.store.txn import ReadTxn
+from tq.worker.logger import LOGGER_NAME
+
+UNSERVED_EVENT: Final = "no running worker can start a task"
+_RENAMED_HINT: Final = "if a deploy has renamed the task, keep a task with the old name"
+_MISROUTED_HINT: Final = "submit it to the queue that its code declares, or use `App(publish_options=True)`"
+
+
+def show_warning(event: str, fields: Mapping[str, Any]) -> None:
+    details = ", ".join(f"{name}={value!r}" for name, value in fields.items())
+    logging.getLogger(LOGGER_NAME).warning("tq: %s (%s)", event, details)
+
+
+class SimulatedWorkerLog:
+    """The logger of simulated workers. It shows each warning, and passes every line on to structlog."""
+
+    def warning(self, event: str, **fields: Any) -> None:
+        show_warning(event, fields)
+        structlog.get_logger(LOGGER_NAME).warning(event, **fields)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(structlog.get_logger(LOGGER_NAME), name)
+
+
+def show_key_collisions(machine: StateMachine) -> None:
+    for drop in machine.dropped_work.latest.values():
+        log_key_collision(drop, lambda event, **fields: show_warning(event, fields))
+
+
+def show_unserved_tasks(machine: StateMachine, txn: ReadTxn, known_types: Sequence[str]) -> None:
+    """Warn about unfinished tasks that a deploy has renamed, or that were submitted without their declared queue.
+
+    ``known_types`` are those that any worker has served. A test may leave other tasks waiting on purpose: those of
+    another service, those that it routes to a queue of their own, and all of them if it runs no worker.
+    """
+    sessions = machine.list_sessions()
+    candidates = set(known_types).difference(chain.from_iterable(machine.hooks.orphaned.values()))
+    unfinished = {"state": ["pending", "scheduled", "waiting"]}
+    for task in queries.list_tasks(txn, unfinished, limits.LIST_TASKS_MAX, None)[0] if sessions else ():
+        type_, queue = task["type"], task["queue"]
+        if type_ not in candidates or any(type_ in one.types and queue in one.queues for one in sessions):
+            continue
+        is_renamed = not any(type_ in one.types for one in sessions)
+        if any(queue in one.queues for one in sessions) if is_renamed else queue == DEFAULT_QUEUE:
+            candidates.remove(type_)
+            hint = _RENAMED_HINT if is_renamed else _MISROUTED_HINT
+            show_warning(UNSERVED_EVENT, {"type": type_, "queue": queue, "hint": hint})
