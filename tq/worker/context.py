@@ -18,6 +18,7 @@ from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
+from tq.verdicts import Stopped
 from tq.worker import durable
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
@@ -67,7 +68,17 @@ class Context(AttemptState, OldContextNames):
         checkpoint_data: The data that this or an earlier attempt last saved with ``checkpoint``, or None.
     """
 
-    __slots__ = ("content_type", "deadline", "headers", "max_attempts", "queue", "step_log", "stream_publisher")
+    __slots__ = (
+        "_has_rejected_history",
+        "_rejects_history",
+        "content_type",
+        "deadline",
+        "headers",
+        "max_attempts",
+        "queue",
+        "step_log",
+        "stream_publisher",
+    )
 
     def __init__(
         self,
@@ -104,6 +115,7 @@ class Context(AttemptState, OldContextNames):
         # The app's publisher of partial results. Without one, they are discarded.
         self.stream_publisher: StreamPublisher | None = None
         self.step_log: durable.step_log.StepLog | None = None  # The step history, or None while the task has none.
+        self._rejects_history = self._has_rejected_history = False  # See `tq/app/durable/plain_history.py`.
         if remembered is not None:
             self.step_log = durable.step_log.StepLog(self, remembered)
 
@@ -278,6 +290,9 @@ class Context(AttemptState, OldContextNames):
         """
         if self.step_log is not None:
             return self.step_log
+        if self._rejects_history:
+            self._has_rejected_history = True
+            raise Stopped  # `except Exception` must not mistake this for the step's own error.
         with LAZY_INIT_LOCK:
             if self.step_log is None:
                 if self.channel is not None and not self.channel.supports_steps:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Final, TypeVar, Unpack
 
+from django import conf
+
 from tq.app.app import App
 from tq.app.crons import CronOptions
 from tq.app.task import AsyncTask, BoundTask, ModuleLevelTask, Task
@@ -86,7 +88,8 @@ class DjangoApp(App):
         return super()._connect()
 
     def _submission_scope(self) -> AbstractContextManager[None]:
-        if self.backend_options.get("submit_on_commit") and (outbox := find_commit_outbox(self)):
+        waits_for_commit = self.backend_options.get("submit_on_commit", self._edition.submit_on_commit)
+        if waits_for_commit and (outbox := find_commit_outbox(self)):
             return use_outbox(outbox)
         if self.has_backend:
             warn_if_testing(self)
@@ -113,6 +116,8 @@ class DjangoApp(App):
     def cron(self, expression: str, /, **options: Unpack[CronOptions]) -> Callable[[T], T]:
         """Like ``App.cron``, but the decorator also accepts a Django task."""
         declare = super().cron(expression, **options)
+        if self._edition.rejects_implicit_utc and options.get("tz") is None:
+            _check_zone_is_irrelevant(expression)
 
         def decorate(task: Any) -> Any:
             args, kwargs = options.get("args") or (), options.get("kwargs") or {}
@@ -218,3 +223,13 @@ class DjangoApp(App):
                     "tq: the schedule of %s ignores the `@options` above its `@app.cron`. Put `@app.cron` first.",
                     task.module_path,
                 )
+
+
+def _check_zone_is_irrelevant(expression: str) -> None:
+    """Raise ``ConfigError`` if a schedule without ``tz`` would follow UTC although the project has another zone."""
+    zone = conf.settings.TIME_ZONE
+    if zone not in ("UTC", "Etc/UTC") and not expression.lstrip().startswith("@every"):
+        raise ConfigError(
+            f"`@app.cron({expression!r})` needs a time zone, because schedules default to UTC and TIME_ZONE is "
+            f'{zone!r}. Add `tz=settings.TIME_ZONE`, or `tz="UTC"` to keep the times of an existing schedule.'
+        )

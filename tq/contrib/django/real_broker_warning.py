@@ -12,6 +12,7 @@ from django.db import connections
 
 from tq.app.interfaces import AppInterface
 from tq.client.operations.outbox import current_outbox
+from tq.errors import ConfigError
 from tq.util.submission_log import get_submission_logger
 
 MESSAGE: Final = (
@@ -19,14 +20,24 @@ MESSAGE: Final = (
     "outside the test's database, even after a TestCase rolls back. Use `with tq.testing.inline(app):` or "
     "`tq.testing.memory_broker()`."
 )
+REJECTION: Final = (
+    "cannot submit a task from a test without a test broker, because a real worker would run it outside the test's "
+    "database. Use `with tq.testing.inline(app):` or `tq.testing.memory_broker()`. If the test needs a real broker, "
+    "use `with tq.Client() as client, app.use(client):`."
+)
 
 _WARNED: Final[WeakSet[AppInterface]] = WeakSet()
 
 
 def warn_if_testing(app: AppInterface) -> None:
-    """Warn, once per app, if the submission that follows would leave a Django test."""
+    """Warn, once per app, if the submission that follows would leave a Django test.
+
+    Raises ``ConfigError`` instead if the app's edition rejects such a submission.
+    """
     if app in _WARNED or not _is_testing() or app.has_client_override or current_outbox() is not None:
         return
+    if app._edition.rejects_real_broker_in_tests:
+        raise ConfigError(REJECTION)
     _WARNED.add(app)
     try:
         warnings.warn(MESSAGE, RuntimeWarning, stacklevel=2)  # pytest would hide the log of a test that passes.

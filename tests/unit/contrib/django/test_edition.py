@@ -1,0 +1,115 @@
+"""What ``"edition": 2027`` changes in a Django project."""
+
+from contextlib import contextmanager, suppress
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection, transaction
+from django.test import override_settings
+from django.test.utils import setup_test_environment, teardown_test_environment
+
+from tests.unit.contrib.django_site import BACKEND
+from tq import BrokerUnavailable, Client, step
+from tq.contrib.django import app, on_commit
+from tq.contrib.django.backend_app import DjangoApp
+from tq.contrib.django.backend_options import build_settings
+from tq.contrib.django.framework import framework
+from tq.errors import ConfigError
+from tq.testing import inline
+
+calls = []
+
+
+@framework.task()
+def mail():
+    calls.append("mail")
+
+
+@framework.task()
+def report():
+    step(calls.append, name="send")("report")
+
+
+@app.task
+def reindex() -> None:
+    calls.append("reindex")
+
+
+@contextmanager
+def edition(**options):
+    calls.clear()
+    options = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01, "edition": 2027, **options}
+    with override_settings(TASKS={"default": BACKEND | {"OPTIONS": options}}):
+        mail.get_backend()
+        yield
+    connection.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "after_rollback"),
+    [({}, []), ({"enqueue_on_commit": False}, ["mail"]), ({"submit_on_commit": False}, ["reindex"])],
+)
+def test_tasks_wait_for_the_commit_unless_an_option_says_otherwise(options, after_rollback):
+    with edition(**options), inline(app):
+        with suppress(ValueError), transaction.atomic():
+            mail.enqueue()
+            reindex.submit()
+            raise ValueError
+        assert calls == after_rollback
+        calls.clear()
+        with transaction.atomic():
+            mail.enqueue()
+            reindex.submit()
+        assert sorted(calls) == ["mail", "reindex"]
+
+
+@pytest.mark.parametrize("submit", [mail.enqueue, reindex.submit, on_commit(reindex).submit])
+def test_test_reaches_a_real_broker_only_on_request(submit):
+    setup_test_environment()
+    try:
+        with edition():
+            for _ in range(2):
+                with pytest.raises(ConfigError, match="inline"):
+                    submit()
+            with inline(app):
+                submit()
+            assert len(calls) == 1
+            client = Client("127.0.0.1:1", unreachable_timeout=0.01)
+            with client, app.use(client), pytest.raises(BrokerUnavailable):
+                submit()
+    finally:
+        teardown_test_environment()
+
+
+@pytest.mark.parametrize(
+    ("year", "zone", "expression", "options", "is_rejected"),
+    [
+        (2027, "Asia/Tokyo", "0 2 * * *", {}, True),
+        (2027, "Asia/Tokyo", "@daily", {}, True),
+        (2027, "Asia/Tokyo", "0 2 * * *", {"tz": "UTC"}, False),
+        (2027, "Asia/Tokyo", "@every 5m", {}, False),
+        (2027, "UTC", "0 2 * * *", {}, False),
+        (None, "Asia/Tokyo", "0 2 * * *", {}, False),
+    ],
+)
+def test_schedule_needs_a_zone_if_the_project_has_one(year, zone, expression, options, is_rejected):
+    project = DjangoApp("default")
+    project.configure([], {"edition": year})
+    task = project.task(name="nightly")(lambda: None)
+    with override_settings(TIME_ZONE=zone):
+        if is_rejected:
+            with pytest.raises(ConfigError, match="tz="):
+                project.cron(expression, **options)
+        else:
+            assert project.cron(expression, **options)(task) is task
+
+
+def test_django_task_may_use_steps():
+    with edition(), inline(app):
+        report.enqueue()
+    assert calls == ["report"]
+
+
+def test_unknown_edition_is_rejected():
+    with pytest.raises(ImproperlyConfigured, match="2027"):
+        build_settings("default", {"edition": "2027"})
