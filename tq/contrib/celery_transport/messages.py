@@ -33,6 +33,12 @@ DECODING_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, Recursio
 """The exceptions with which tq, kombu and Celery fail on a message that has the wrong structure."""
 
 
+class DeliveryTag(str):
+    """A delivery tag that this process has created for a message that it is publishing."""
+
+    __slots__ = ()
+
+
 class MalformedMessageError(Exception):
     """A task's payload is not a message that Celery can run."""
 
@@ -61,7 +67,6 @@ def build_task_spec(
     if not is_id_taken:
         run_number = int(headers.get("retries") or 0) + int(headers.get("replaced_task_nesting") or 0)
         task_id = derive_task_id(id, run_number)
-    expiration = properties.get("expiration")
     return TaskSpec(
         type=name[: limits.NAME_CHARS_MAX] if name else PLAIN_MESSAGE_TYPE,
         # The headers come first, because task lists read only the beginning of a payload.
@@ -69,8 +74,7 @@ def build_task_spec(
         queue=queue,
         priority=PRIORITY_BASE + PRIORITY_STEP[priorities] * min(max(int(properties.get("priority") or 0), 0), 9),
         not_before=_parse_eta(headers.get("eta")),
-        # An expiration of zero means that the message has already expired, so it gets the shortest expiry, 1 ms.
-        expires_in=None if expiration is None else max(int(expiration), 1) / 1000,
+        expires_in=_parse_expiration(properties.get("expiration")),
         content_type=JSON,
         headers={NOTICE_HEADER: "1"} if name else None,
         id=task_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
@@ -79,14 +83,16 @@ def build_task_spec(
     )  # fmt: skip
 
 
-def create_delivery_tag(headers: dict[str, Any]) -> str:
+def create_delivery_tag(headers: dict[str, Any]) -> DeliveryTag:
     """Return the UUID that identifies a new message. It is normally random.
 
     A chord's body, which is the task that runs after all members of a group, may be sent more than once. Its tag is
     derived from the chord's ID and its own, so that the repeats can be recognized as duplicates.
     """
     chord = CURRENT_CHORD.get()
-    return str(uuid.uuid4() if chord is None else uuid.uuid5(uuid.NAMESPACE_OID, f"{chord}/{headers.get('id')}"))
+    return DeliveryTag(
+        uuid.uuid4() if chord is None else uuid.uuid5(uuid.NAMESPACE_OID, f"{chord}/{headers.get('id')}")
+    )
 
 
 def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
@@ -145,6 +151,13 @@ def load_message(app: Any, payload: bytes, id: str) -> virtual.Message:
     """Return the kombu message of the tq task ``id``. It decodes only the content types that ``app`` accepts."""
     accept = prepare_accept_content(app.conf.accept_content)
     return virtual.Message(decode_message(payload, id), DecodingChannel(), accept=accept)
+
+
+def _parse_expiration(milliseconds: str | None) -> float | None:
+    """Return the seconds until the broker expires a message. Only the worker checks an expiry beyond tq's limit."""
+    if milliseconds is None or int(milliseconds) > limits.DURATION_MS_MAX:
+        return None
+    return max(int(milliseconds), 1) / 1000  # Zero means that the message has already expired.
 
 
 def _parse_eta(eta: str | None) -> datetime.datetime | None:
