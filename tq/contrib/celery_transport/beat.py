@@ -5,7 +5,7 @@ several beat processes are running.
 
 Beat keeps the entries that tq cannot express: solar events, arguments that are computed for each run, broadcasts, and
 entries with both a day of the month and a day of the week (Celery requires both to match, and cron either). It also
-keeps invalid entries, and reports their error at each run.
+keeps the entries whose task takes a lock when it is sent, and invalid entries, whose error it reports at each run.
 
 Celery builds each entry's message once, on a channel that captures it. Each run uses its tq task ID as its Celery ID.
 """
@@ -28,6 +28,7 @@ from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.batch import Batch
+from tq.contrib.celery_transport.beat_locks import overrides_apply_async, release_lock, takes_lock
 from tq.contrib.celery_transport.beat_ownership import (
     choose_owner,
     find_owner,
@@ -112,6 +113,14 @@ class Scheduler(beat.Scheduler):
         key_name = self._call_with_retry(transport.tq.who_am_i).name
         self._owner = choose_owner(self.app, key_name, self.schedule, existing)
         for name, entry in list(self.schedule.items()):
+            task = self.app.tasks.get(entry.task)
+            if takes_lock(task):
+                log.info("beat: this beat process runs entry %s, because %s takes a lock", name, entry.task)
+                previous = existing.get(name)
+                if previous is not None and previous.type == entry.task and may_belong_to(previous, self.app):
+                    self._take_back(transport.tq, entry)
+                    del existing[name]
+                continue
             try:
                 # The spec is None if tq cannot express the entry. This beat process then keeps running it.
                 spec = self._build_cron_spec(entry, transport)
@@ -131,6 +140,14 @@ class Scheduler(beat.Scheduler):
                 self._registered[name] = spec
                 # The cluster runs the entry now, so this process must not run it too.
                 del self.schedule[name]
+                if overrides_apply_async(task):
+                    log.warning(
+                        "beat: %s overrides apply_async, which is called only once, at startup, because the tq cluster "
+                        "runs entry %s. If the method takes a lock or must run each time, use Celery's default "
+                        "scheduler, and remove the app's schedules with `tq cron remove NAME`",
+                        entry.task,
+                        name,
+                    )
         self._call_with_retry(partial(self._remove_obsolete, transport.tq, existing))
         self._warn_about_unsupported()
         log.info(
@@ -202,6 +219,23 @@ class Scheduler(beat.Scheduler):
             log.error(
                 "beat: cannot update entry %s, so the tq cluster keeps running it unchanged: %s", spec.name, error
             )
+
+    def _take_back(self, client: Client, entry: beat.ScheduleEntry) -> None:
+        """Remove the schedule that an earlier beat registered for an entry whose task takes a lock.
+
+        Before 0.9.0, beat took that lock at startup, and only the schedule's next run released it. celery-singleton's
+        locks do not expire by default, so the task would never run again if the lock stayed.
+        """
+        try:
+            release_lock(self.app.tasks[entry.task], entry.args or (), entry.kwargs)
+        except Exception as error:  # noqa: BLE001  # The lock's backend can raise anything, which must not stop beat.
+            log.error(
+                "beat: cannot release the lock that an earlier beat may have taken for entry %s: %r. Release it "
+                "manually, because the task does not run while it is locked",
+                entry.name,
+                error,
+            )
+        self._call_with_retry(partial(self._remove, client, entry.name))
 
     def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:
         """Remove this beat's schedules that are no longer configured, and report those that may be another beat's."""

@@ -1,7 +1,9 @@
 """Beat keeps the cluster's schedules equal to its entries, whichever API key it has."""
 
+from types import SimpleNamespace
+
 import pytest
-from celery import Celery
+from celery import Celery, Task
 
 from tests.integration.cluster.processes import TQ_COMMAND, eventually
 from tq import Client
@@ -127,3 +129,62 @@ def test_entries_are_registered_again_after_a_restore(sandbox, node, admin):
     run("restore", "tq.backup", "--config", "broker.toml")
     node.start_ready()
     eventually("beat has registered its entries", has_registered, node)
+
+
+def create_locking_base(module, locks):
+    """Return a base class with the interfaces of celery-once and celery-singleton, as if ``module`` defined it."""
+
+    class Locking(Task):
+        __module__ = module
+        once_backend = SimpleNamespace(clear_lock=locks.discard)
+
+        def get_key(self, args, kwargs):
+            return self.name, *args
+
+        def release_lock(self, args, kwargs):
+            locks.discard(self.get_key(args, kwargs))
+
+        def apply_async(self, args, kwargs, **options):
+            if (key := self.get_key(args, kwargs)) not in locks:
+                locks.add(key)
+                super().apply_async(args, kwargs, **options)
+
+    return type("OwnSubclass", (Locking,), {})
+
+
+def start_beat_with_base(node, base):
+    def run(region):
+        pass
+
+    app = Celery("shop", broker=f"tq://{node.address}", set_as_current=False)
+    app.task(run, name="sync", base=base, shared=False)
+    app.task(run, name="plain", shared=False)
+    app.conf.result_expires = None
+    app.conf.beat_schedule = {name: {"task": name, "schedule": 3600, "args": ["eu"]} for name in ("sync", "plain")}
+    return beat.Scheduler(app)
+
+
+@pytest.mark.parametrize("module", ["celery_once.tasks", "celery_singleton.singleton"])
+def test_entry_whose_task_takes_a_lock_moves_back_to_beat(node, admin, module):
+    locks = set()
+    base = create_locking_base(module, locks)
+    with pytest.MonkeyPatch.context() as patch:  # An earlier release, which recorded no owner.
+        patch.setattr(beat, "takes_lock", lambda _task: False)
+        patch.setattr(beat, "with_owner", lambda task, _owner: task)
+        start_beat_with_base(node, base)
+    assert (list_schedules(admin).keys(), locks) == ({"sync", "plain"}, {("sync", "eu")})
+
+    scheduler = start_beat_with_base(node, base)
+    assert (list_schedules(admin).keys(), scheduler.schedule.keys(), locks) == ({"plain"}, {"sync"}, set())
+
+    for _ in range(2):  # A restart must not release the lock of the queued run.
+        scheduler = start_beat_with_base(node, base)
+        scheduler.apply_async(scheduler.schedule["sync"])
+    assert len(admin.list(type="sync").tasks) == 1
+
+
+def test_other_override_of_apply_async_gets_a_warning(node, admin, caplog):
+    assert start_beat_with_base(node, create_locking_base("shop.tasks", set())).schedule == {}
+    assert list_schedules(admin).keys() == {"sync", "plain"}
+    (warning,) = [message for message in caplog.messages if "apply_async" in message]
+    assert "sync" in warning
