@@ -30,11 +30,19 @@ def close_broken_connections(*, is_retry: bool = False) -> None:
     """
     for connection in find_django_connections():
         is_idle = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
-        if is_idle and (is_retry or connection.errors_occurred):
+        if is_idle and (is_retry or connection.errors_occurred) and not _is_in_use(connection.connection):
             if connection.is_usable():
                 connection.errors_occurred = False
             else:
                 connection.close()
+
+
+def _is_in_use(connection: Any) -> bool:
+    """Return whether psycopg is inside ``stream``, ``copy`` or ``notifies``, where a query would hang or fail."""
+    psycopg = sys.modules.get("psycopg")
+    if psycopg is None or not isinstance(connection, psycopg.Connection):
+        return False
+    return bool(connection.lock.locked() or connection.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE)
 
 
 def is_waiting_for_pool(frames: Iterable[FrameType]) -> bool:

@@ -86,6 +86,34 @@ def render() -> str:
 for executor in ("thread", "process"):
     app.task(name=f"render-{executor}", executor=executor)(render)
 """
+STREAMING = """
+from django.db import connection
+from tq import App, Retry, step
+from tq.app.streams import CURRENT_TRY
+from tq.testing import inline
+
+app = App()
+
+@step(retry=Retry(max_attempts=2, backoff_base=0.01))
+def send(row: str) -> int:
+    if not CURRENT_TRY.get():
+        raise ConnectionError
+    return 1
+
+@app.durable_task(retry=Retry(max_attempts=1))
+def export() -> int:
+    with connection.cursor() as cursor:
+        sent = [send(str(row)) for row in cursor.stream("SELECT generate_series(1, 2)")]
+        with cursor.copy("COPY (SELECT generate_series(3, 4)) TO STDOUT") as copy:
+            sent += [send(str(row)) for row in copy.rows()]
+            sent.append(send("after the last row"))
+        cursor.execute("LISTEN events; NOTIFY events")
+        sent += [send(event.channel) for event in connection.connection.notifies(stop_after=1)]
+    return sum(sent)
+
+with inline(app):
+    assert export.submit().result() == 6
+"""
 RELAY = """
 from django.db import connection
 from tq.contrib.django.outbox_relay import DjangoDatabase
@@ -166,4 +194,10 @@ def test_development_worker(sandbox: Sandbox, server) -> None:
 
 def test_relay_opens_no_pool_that_a_fork_could_inherit(sandbox: Sandbox, server) -> None:
     shell = manage(sandbox, "shell", "-c", RELAY)
+    assert shell.wait(120) == 0, shell.log.read_text()
+
+
+def test_retry_of_a_step_leaves_a_streaming_connection_alone(sandbox: Sandbox, server) -> None:
+    (sandbox.folder / "streaming.py").write_text(STREAMING)
+    shell = manage(sandbox, "shell", "-c", "import streaming")
     assert shell.wait(120) == 0, shell.log.read_text()
