@@ -14,8 +14,11 @@ from typing import Any, Final
 
 import attrs
 
+from tq.util.warn_once import OnceLogger
+
 # Other attributes cannot be reset, because a backend may keep its connection in any of them.
 _OPTIONS: Final = ("key_prefix", "version", "key_func", "default_timeout")
+_CLOSE_FAILURES: Final = OnceLogger()
 
 
 @attrs.define
@@ -63,10 +66,20 @@ def borrow_caches() -> Iterator[None]:
     try:
         yield
     finally:
-        for cache in caches.all(initialized_only=True):
-            if _is_memcached(cache) and cache not in inherited:
-                cache.close()  # Django does the same after each request.
-        _IDLE.append(borrowed)
+        closed = [_close(cache) for cache in caches.all(initialized_only=True) if cache not in inherited]
+        if all(closed):  # Otherwise, a cache may still hold this attempt's values.
+            _IDLE.append(borrowed)
+
+
+def _close(cache: Any) -> bool:
+    """Close a cache, as Django does after each request, and return whether that succeeded."""
+    try:
+        cache.close()
+    except Exception as error:  # noqa: BLE001  # The backend's error must not replace the task's outcome.
+        name = type(cache).__qualname__
+        _CLOSE_FAILURES.warn(name, "tq: cannot close the cache %s, so it is discarded: %r", name, error)
+        return False
+    return True
 
 
 def _take(settings: object) -> _CacheSet:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.cache import caches
+from django.core.cache.backends.locmem import LocMemCache
 from django.db import OperationalError, connections, transaction
 from django.db.utils import ConnectionHandler
 from django.test import override_settings
@@ -122,6 +123,29 @@ def test_changed_cache_option_does_not_reach_the_next_attempt(option):
 
     first, second = (Context().run(Connections().around, create_context(1), change) for _ in range(2))
     assert first == second
+
+
+class BufferingCache(LocMemCache):
+    """Keeps values in memory until it is closed."""
+
+    def __init__(self, location, params):
+        super().__init__(location, params)
+        self.buffer, self.is_broken = [], location == "broken"
+
+    def close(self):
+        if self.is_broken:
+            raise ConnectionError
+        self.buffer.clear()
+
+
+@pytest.mark.parametrize("location", ["working", "broken"])
+def test_values_that_a_cache_keeps_until_it_is_closed_do_not_reach_the_next_attempt(location):
+    def use():
+        caches["default"].buffer.append(1)
+        return len(caches["default"].buffer)
+
+    with override_settings(CACHES={"default": {"BACKEND": f"{__name__}.BufferingCache", "LOCATION": location}}):
+        assert [Context().run(Connections().around, create_context(1), use) for _ in range(2)] == [1, 1]
 
 
 def leave_transaction_open():
