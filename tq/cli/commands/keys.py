@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -147,6 +148,10 @@ def create(
     if overridden:  # Combining them would widen the key of a script that overrides its default role.
         print_message(f"only the last --role applies. To combine roles, use `--role {','.join([*overridden, role])}`")
     limits = parse_fields(KEY, field_values, {"rate": _parse_rate})
+    for pattern in limits.get("queues") or ():
+        if "," in pattern:  # Splitting it would widen the keys that existing scripts create.
+            options = " ".join(f"--queue {shlex.quote(part.strip())}" for part in pattern.split(",") if part.strip())
+            print_message(f"--queue {pattern!r} is one pattern, not a list. To allow each queue, use `{options}`")
     with connect(context, common) as client:
         secret = None if key_file is None else _read_or_create_secret(key_file)
         created = client.create_key(name, role, key=secret, **limits)

@@ -156,6 +156,13 @@ def test_user_chosen_secret_is_registered_unchanged(
     assert run(client, "keys", "create", "--name", "ben", "--key-file", str(file)).exit_code == 1
 
 
+def test_comma_in_a_queue_pattern_gets_a_warning(client: Any) -> None:
+    result = run(client, "keys", "create", "--name", "ci", "--queue", "default,mail.*", "--queue", "other")
+    assert list(client.list_keys()[-1].queues) == ["default,mail.*", "other"]
+    assert "--queue default --queue 'mail.*'" in result.stderr
+    assert "--queue" not in run(client, "keys", "create", "--name", "plain", "--queue", "mail").stderr
+
+
 def test_commas_combine_roles_but_a_repeated_option_overrides(client: Any) -> None:
     result = run(client, "keys", "create", "--name", "ci", "--role", "admin", "--role", "worker,scheduler")
     assert set(client.list_keys()[-1].permissions) == {"submit", "read", "work", "schedule"}
