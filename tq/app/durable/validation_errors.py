@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import Any
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final
+
+WORDING: Final = "_tq_wording"
+"""The attribute in an error's details that holds the result of ``dump_wording``."""
 
 
 def is_validation_error(cls: type) -> bool:
     """Return whether ``cls`` is Pydantic's ``ValidationError``, without importing Pydantic."""
-    return cls is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
+    # A subclass that supplies a stored text is equal to its base.
+    return bool(cls == getattr(sys.modules.get("pydantic_core"), "ValidationError", None))
 
 
 def dump_validation_error(error: Any) -> tuple[Any, ...]:
@@ -25,20 +31,32 @@ def dump_validation_error(error: Any) -> tuple[Any, ...]:
     return title, json.loads(details), input_type, hides_input
 
 
-def load_validation_error(title: str, details: list[dict[str, Any]], input_type: str, hides_input: bool) -> Exception:
+def dump_wording(error: Any) -> list[Any]:
+    """Return the error's text, and the types of the problems for which it links to Pydantic's documentation."""
+    return [str(error), sorted({problem["type"] for problem in error.errors() if "url" in problem})]
+
+
+def load_validation_error(
+    title: str, details: list[dict[str, Any]], input_type: str, hides_input: bool, linked_types: Collection[str] = ()
+) -> Exception:
     """Rebuild a ``ValidationError`` with the stored type, location, message, context and input of each problem.
 
     ``input_type`` is Pydantic's name for the kind of data that was validated, such as ``"json"``. With ``hides_input``,
-    the error's message omits the invalid values.
+    the error's message omits the invalid values. Only problems of the ``linked_types`` get their links back.
     """
     core: Any = sys.modules["pydantic_core"]
-    problems = [
-        {
-            "type": core.PydanticCustomError(detail["type"], detail["msg"], detail.get("ctx")),
-            "loc": tuple(detail["loc"]),
-            "input": detail.get("input"),
-        }
-        for detail in details
-    ]
+
+    def load_problem(detail: dict[str, Any]) -> dict[str, Any]:
+        place = {"loc": tuple(detail["loc"]), "input": detail.get("input")}
+        if detail["type"] in linked_types:
+            known = place | {name: detail[name] for name in ("type", "ctx") if name in detail}
+            # Pydantic builds a known type's message from the context, which JSON or another version may have changed.
+            with suppress(KeyError, TypeError, ValueError):
+                (built,) = core.ValidationError.from_exception_data(title, [known], input_type).errors()
+                if (built["msg"], built.get("ctx")) == (detail["msg"], detail.get("ctx")):
+                    return known
+        return {**place, "type": core.PydanticCustomError(detail["type"], detail["msg"], detail.get("ctx"))}
+
+    problems = [load_problem(detail) for detail in details]
     error: Exception = core.ValidationError.from_exception_data(title, problems, input_type, hides_input)
     return error

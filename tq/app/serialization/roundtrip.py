@@ -30,6 +30,9 @@ class ErrorStandIn:
 
     __slots__ = ()
 
+    def __init_subclass__(cls) -> None:
+        """Hide the subclass from the hooks of the later bases, which may register it in place of the user's class."""
+
 
 def is_remote_stand_in(value: Any) -> bool:
     """Return whether a value replaces an error whose class is missing. It is serialized as a plain ``RemoteError``."""

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import copy
-import datetime
 import logging
-import smtplib
 import subprocess
-from collections import ChainMap, defaultdict, deque
+from abc import ABCMeta
 from collections.abc import Callable
-from dataclasses import dataclass
 from email import message_from_string
-from functools import reduce
 from operator import methodcaller
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.error import HTTPError
-from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 from requests.structures import CaseInsensitiveDict
 
+from tests.support.error_table import (
+    KEPT,
+    VALIDATION_ERRORS,
+    ConnectionLostError,
+    FrozenError,
+    Request,
+    ServiceError,
+    generated,
+)
 from tests.support.step_errors import catch_around_step
 from tq import App, JsonCodec, RemoteError, Retry, TaskFailed, step
 from tq.app.durable.errors.describe import NODES_MAX, describe_error
@@ -31,93 +36,6 @@ from tq.model import step_record
 from tq.testing import inline
 
 TOKEN = "canary0123456789"
-
-
-class ServiceError(Exception):
-    def __init__(self, *args: Any, **attributes: Any) -> None:
-        super().__init__(*args)
-        vars(self).update(attributes)
-
-
-class ConnectionLostError(ServiceError):
-    connection: Any
-
-    def __str__(self) -> str:
-        return f"lost {self.connection.host}"
-
-
-@dataclass(frozen=True)
-class FrozenError(Exception):
-    code: int
-
-
-class Place(NamedTuple):
-    host: str
-    socket: object
-
-
-@dataclass(frozen=True)
-class Request:
-    url: str
-    headers: dict[str, str]
-
-
-class Coded(str):
-    code: str
-
-
-def coded(text: str, code: str) -> Coded:
-    string = Coded(text)
-    string.code = code
-    return string
-
-
-def generated(*bases: type, name: str = "Generated") -> Any:
-    return type(name, bases, {})
-
-
-def listing_itself() -> Exception:
-    error: Any = ServiceError()
-    error.errors = [error]
-    return ServiceError(by_field={"name": [error]})
-
-
-def nested_groups(depth: int) -> Exception:
-    leaf: Exception = KeyError("leaf")
-    return reduce(lambda inner, _: ExceptionGroup("group", [inner]), range(depth), leaf)
-
-
-LOST = ConnectionLostError(connection=SimpleNamespace(host="db"))
-# fmt: off
-KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
-    "tuple": (KeyError(("a", datetime.date(2026, 1, 1))), lambda e: e.args),
-    "naive datetime": (ServiceError(params=[datetime.datetime(2026, 1, 1)]), lambda e: e.params),
-    "path in a list": (subprocess.CalledProcessError(1, ["convert", Path("a")]), lambda e: e.cmd),
-    "collections": (ServiceError(data={1: {b"a"}, (2,): deque([frozenset({Path("a")})])}), lambda e: e.data),
-    "next to an object": (ServiceError({"code": 7, "socket": object()}), lambda e: e.args[0]["code"]),
-    "named tuple": (ServiceError(place=Place("db", object())), lambda e: (type(e.place), e.place.host)),
-    "string with attributes": (ServiceError(detail={"a": [coded("no", "bad")]}), lambda e: e.detail["a"][0].code),
-    "error that lists itself": (listing_itself(), lambda e: e.by_field["name"][0].errors == e.by_field["name"]),
-    "deep groups": (nested_groups(12), repr),
-    "errno": (FileNotFoundError(2, "missing", Path("a"), None, "b"), lambda e: (e.args, e.errno, e.filename2)),
-    "OSError without errno": (smtplib.SMTPSenderRefused(550, b"no", "a@example.org"), lambda e: (e.args, e.errno)),
-    "field in C": (AttributeError("missing", name="colour"), lambda e: e.name),
-    "syntax error": (SyntaxError("bad", ("a.py", 1, 2, "x")), lambda e: (e.lineno, e.offset)),
-    "message from an object": (LOST, lambda e: {ConnectionLostError: "found"}[type(e)]),
-    "nested message from an object": (ValueError(LOST), lambda e: str(e.args[0])),
-    "urllib": (HTTPError("/", 429, "Slow", message_from_string("retry-after: 7"), None), lambda e: e.headers["Retry-After"]),
-    "prose about credentials": (ValueError("card authorization: declined. Unknown cookie: oatmeal"), lambda e: e.args),
-    "word after a header's name": (ValueError("api-key: authentication failed. X-Auth-Token: Unavailable."), lambda e: e.args),
-    "other keys": (ServiceError({"Idempotency-Key": "a", "token": "b", "authorization": {"id": "c"}}), lambda e: e.args),
-    "data named like a header": (ServiceError({"authorization": "iauth_1JVXl82eZvKYlo2C", "cookie": ["Not valid."]}), lambda e: e.args),
-    "JSON named like a header": (ServiceError('{"authorization": "declined"}'), lambda e: e.args),
-    "container subclass": (ValueError(defaultdict(list, a=[Path("a")])), lambda e: copy.deepcopy(e.args)),
-    "named zone": (ValueError([datetime.datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))]), lambda e: e.args),
-    "order of a set": (ValueError({"missing": set(range(7, 16, 8))}), lambda e: e.args),
-    "text of headers": (ServiceError(headers=ChainMap({"A": "b"})), lambda e: (e.headers["A"], repr(e.headers))),
-    "header names": (ServiceError(["authorization", "cookie"]), lambda e: e.args),
-}
-# fmt: on
 
 
 @pytest.mark.parametrize(("error", "observe"), KEPT.values(), ids=KEPT)
@@ -194,7 +112,7 @@ def test_generated_class_becomes_a_remote_error_with_its_bases(bases: tuple[type
     for each in catch_around_step(error).copies:
         assert all(isinstance(each, base) for base in (RemoteError, *bases))
         assert (each.code, each.args, str(each)) == (404, ("gone",), str(error))
-        assert (each.type, each.message) == (f"{__name__}.Generated", str(error))
+        assert (each.type, each.message) == (f"{generated.__module__}.Generated", str(error))
         assert copy.copy(each) == each
 
 
@@ -392,3 +310,67 @@ def test_task_error_does_not_store_credentials() -> None:
     assert raised.value.remote is not None
     assert raised.value.remote.message == "{'Authorization': '***'}"
     assert TOKEN not in raised.value.remote.traceback
+
+
+@pytest.mark.parametrize("value", [TOKEN, TOKEN.encode(), {"token": TOKEN}], ids=lambda value: type(value).__name__)
+def test_object_that_lacks_an_attribute_is_not_stored(value) -> None:
+    error = AttributeError("missing", name="decode", obj=value)
+    for each in (error, ExceptionGroup("failed", [error])):
+        assert TOKEN.encode() not in catch_around_step(each).history
+
+
+def test_fields_of_an_os_error_are_masked() -> None:
+    copies, history = catch_around_step(OSError(401, {"Authorization": TOKEN}), is_durable=False)
+    assert [str(each) for each in copies] == ["[Errno 401] {'Authorization': '***'}"] * 2
+    assert TOKEN.encode() not in history
+
+
+@pytest.mark.parametrize("is_generated", [False, True], ids=["replaced message", "missing class"])
+@pytest.mark.parametrize("metaclass", [type, ABCMeta])
+def test_replacement_class_is_hidden_from_registries(metaclass, is_generated) -> None:
+    registered = []
+
+    class Registering(metaclass):
+        def __new__(cls, *args):
+            registered.append(created := super().__new__(cls, *args))
+            return created
+
+        def __init__(cls, *args):
+            registered.append(cls)
+
+    class ApiError(ConnectionLostError, metaclass=Registering):
+        def __init_subclass__(cls):
+            registered.append(cls)
+
+    cls = Registering("Generated", (ApiError,), {"__module__": __name__}) if is_generated else ApiError
+    registered.clear()
+    error = round_trip(cls(connection=SimpleNamespace(host="db")))
+    assert isinstance(error, ApiError)
+    assert (str(error), registered) == ("message", [])
+
+
+def test_new_instance_of_a_replacement_class_has_its_own_message() -> None:
+    cls = type(round_trip(ConnectionLostError(connection=SimpleNamespace(host="db"))))
+    assert str(cls(connection=SimpleNamespace(host="cache"))) == "lost cache"
+
+
+@pytest.mark.parametrize("is_nested", [False, True], ids=["raised", "nested"])
+@pytest.mark.parametrize("error", VALIDATION_ERRORS.values(), ids=VALIDATION_ERRORS)
+def test_validation_error_keeps_its_text_in_a_plain_task(error, is_nested) -> None:
+    replayed = catch_around_step(ValueError(error) if is_nested else error, is_durable=False).copies[1]
+    replayed = replayed.args[0] if is_nested else replayed
+    assert isinstance(replayed, pydantic.ValidationError)
+    assert (str(replayed), repr(replayed)) == (str(error), repr(error))
+    assert catch_around_step(replayed, is_durable=False).copies[1].error_count() == error.error_count()
+
+
+@pytest.mark.parametrize("name", ["wrong type", "constraints", "validator", "own type", "missing", "JSON", "date"])
+def test_validation_error_keeps_its_json_in_a_plain_task(name) -> None:
+    first, replayed = catch_around_step(VALIDATION_ERRORS[name], is_durable=False).copies
+    assert replayed.json() == first.json()
+
+
+def test_validation_error_of_a_durable_task_has_the_text_of_earlier_releases() -> None:
+    error = VALIDATION_ERRORS["wrong type"]
+    without_link = str(error).rpartition("\n")[0]
+    assert [str(each) for each in catch_around_step(error).copies] == [without_link] * 2

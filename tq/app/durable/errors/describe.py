@@ -35,12 +35,15 @@ from tq.app.durable.errors.credentials import mask_value
 from tq.app.durable.errors.packed import ERROR_BYTES_MAX, PackedError, args_and_attributes, stored_text
 from tq.app.durable.errors.stand_ins import Headers, MessageHeaders
 from tq.app.durable.serialization import class_path_of, decode, encode
+from tq.app.durable.validation_errors import WORDING, dump_wording, is_validation_error
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded
 from tq.app.serialization.nested_values import COLLECTIONS
 from tq.errors import InvalidRequest
 
 PACKED: Final = ["packed"]
+PLAIN_TASK_ERROR: Final = "plain task's error"
+"""The outermost node's tag if the task's first run received the original error. Older workers ignore that tag."""
 NODES_MAX: Final = 20_000
 DEPTH_MAX: Final = 40
 DETAILS_CHARS_MAX: Final = 1024 * 1024
@@ -50,11 +53,16 @@ class _TooLarge(Exception):
     """A member of the error exceeds one of the limits."""
 
 
-def describe_error(codec: Codec, error: BaseException, packed: PackedError) -> list[Any]:
-    """Return an error's details as ``[content type, data]``, or an empty list if the packed form has to suffice."""
+def describe_error(codec: Codec, error: BaseException, packed: PackedError, *, is_plain: bool = False) -> list[Any]:
+    """Return an error's details as ``[content type, data]``, or an empty list if the packed form has to suffice.
+
+    ``is_plain`` means that the task is not durable, so that its first run receives the original error.
+    """
     try:
-        node = _Describer(codec, packed, stored_text(error)).describe_error(error, 0)
+        node = _Describer(codec, packed, stored_text(error), is_plain=is_plain).describe_error(error, 0)
         _tag, _paths, _message, args, attributes = node
+        if is_plain:
+            node[0] = PLAIN_TASK_ERROR
         if type(error).__module__ == "builtins" and all(each is PACKED for each in (*args, *attributes.values())):
             return []
         content_type, data = guarded(codec).encode(json.dumps(node, separators=(",", ":")), Any)
@@ -66,10 +74,11 @@ def describe_error(codec: Codec, error: BaseException, packed: PackedError) -> l
 class _Describer:
     """Converts one step's error to nodes."""
 
-    def __init__(self, codec: Codec, packed: PackedError, message: str) -> None:
+    def __init__(self, codec: Codec, packed: PackedError, message: str, *, is_plain: bool) -> None:
         self._codec = codec
         self._packed = packed
         self._message = message
+        self._is_plain = is_plain
         self._nodes_left = NODES_MAX
         self._chars_left = DETAILS_CHARS_MAX
         self._changed_texts = 0  # The number of described values whose copies may print differently.
@@ -85,7 +94,14 @@ class _Describer:
         if isinstance(error, OSError):  # The file names are among the native fields instead.
             args = args[: len(error.args)]
         attributes = libraries.native_fields(error) | attributes
-        attributes |= libraries.copyable_state(error) | libraries.library_attributes(error, attributes)
+        replacements = libraries.copyable_state(error) | libraries.library_attributes(error, attributes)
+        # The outermost error's packed form already takes precedence over an excerpt.
+        if depth and "response" in replacements and self._is_serializable(attributes["response"]):
+            del replacements["response"]
+        attributes |= replacements
+        # A durable task has always received the copy's text, and the keys of its steps may depend on that text.
+        if self._is_plain and is_validation_error(type(error)):
+            attributes[WORDING] = dump_wording(error)
         describe = self._describe_member if depth else self._describe_outer_member
         try:
             self._enclosing[id(error)] = False
@@ -94,8 +110,20 @@ class _Describer:
             nodes = {stored_text(name): describe(name, value, depth + 1) for name, value in attributes.items()}
         finally:
             del self._enclosing[id(error)]
+        if isinstance(error, OSError):
+            # These fields are usually the arguments, so they become text wherever an argument does.
+            for name, value, node in zip(("errno", "strerror"), args, arg_nodes, strict=False):
+                if name in attributes and attributes[name] is value and isinstance(node, str):
+                    nodes[name] = node
         paths = [class_path_of(cls) for cls in type(error).__mro__ if issubclass(cls, BaseException)]
         return ["error", paths, stored_text(error) if depth else "", arg_nodes, nodes]
+
+    def _is_serializable(self, value: Any) -> bool:
+        try:
+            encode(self._codec, mask_value(value))
+        except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
+            return False
+        return True
 
     def _describe_outer_member(self, name: int | str, value: Any, depth: int) -> Any:
         """Describe a member of the outermost error, unless its packed form is exact or is all that can be stored."""

@@ -10,6 +10,8 @@ from typing import Any, Final, NamedTuple
 from tq.app.durable.serialization import TRUTH_VALUE
 
 _RETRY_HEADERS: Final = ("retry-after",)
+_OBJECT_WITHOUT_ATTRIBUTE: Final = vars(AttributeError)["obj"]
+"""This field is never stored, because it can be any value of the step, such as a token, and no message shows it."""
 
 
 class Excerpt(NamedTuple):
@@ -26,19 +28,25 @@ class HeaderExcerpt(NamedTuple):
 
 
 def native_fields(error: BaseException) -> dict[str, Any]:
-    """Return the string and integer fields that are implemented in C, such as ``errno``."""
+    """Return the fields that are implemented in C, such as ``errno``. Only an ``OSError``'s can have any type."""
     names = [
         name
         for cls in type(error).__mro__
         for name, member in vars(cls).items()
         if isinstance(member, MemberDescriptorType) and getattr(type(error), name) is member
+        if member is not _OBJECT_WITHOUT_ATTRIBUTE
     ]
     fields = {name: getattr(error, name, None) for name in names}
-    return {
-        name: value
-        for name, value in fields.items()
-        if type(value) in (str, int) or (isinstance(error, OSError) and name.startswith("filename") and value)
-    }
+    return {name: value for name, value in fields.items() if type(value) in (str, int) or _is_os_field_set(error, name)}
+
+
+def _is_os_field_set(error: BaseException, name: str) -> bool:
+    if not isinstance(error, OSError) or name not in ("errno", "strerror", "filename", "filename2"):
+        return False
+    if getattr(error, name, None) is not None:
+        return True
+    # An unset field also reads as None. Only the text, as in "[Errno None] failed", shows that it was set to None.
+    return name in ("errno", "strerror") and OSError.__str__(error) != BaseException.__str__(error)
 
 
 def copyable_state(error: BaseException) -> dict[str, Any]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
-from tq.app.durable.errors.describe import PACKED
+from tq.app.durable.errors.describe import PACKED, PLAIN_TASK_ERROR
 from tq.app.durable.errors.packed import create_error, find_error_class, unpack_error, unpack_member
 from tq.app.durable.errors.stand_ins import (
     Fields,
@@ -23,6 +24,7 @@ from tq.app.durable.errors.stand_ins import (
     with_text,
 )
 from tq.app.durable.serialization import NotStored, decode, find_class
+from tq.app.durable.validation_errors import WORDING, load_validation_error
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.nested_values import COLLECTIONS
 from tq.errors import InvalidRequest, RemoteError
@@ -63,11 +65,13 @@ class _Builder:
         self._messages: list[tuple[BaseException, str]] = []  # Inner errors come before those that contain them.
 
     def build(self, remote: RemoteError) -> BaseException:
-        _tag, paths, _message, args, attributes = json.loads(decode(self._codec, *self._record.details))
+        tag, paths, _message, args, attributes = json.loads(decode(self._codec, *self._record.details))
         error = self._build_error(paths, remote, args, attributes)
         for each, message in self._messages:
-            if not _can_print(each):
-                override(each, {}, message)
+            shown = _try_print(repr, each)
+            if shown is None or _try_print(str, each) is None:
+                # A durable task has always received a `repr` with the message, and its steps' keys may depend on it.
+                override(each, {}, message, shown if tag == PLAIN_TASK_ERROR else None)
         return error
 
     def _build_error(
@@ -77,7 +81,13 @@ class _Builder:
         cls, label = own_class or self._replace_class(paths), class_name(paths[0])
         self._enclosing.append(None)
         values = [self._build_member(index, node, f"{label}.args[{index}]") for index, node in enumerate(args)]
-        error = self._enclosing[-1] = remote if cls is None else _create(cls, values)
+        if cls is None:
+            error: BaseException = remote
+        elif (wording := attributes.pop(WORDING, None)) is not None:
+            error = _create_validation_error(values, *self._build(wording, label))
+        else:
+            error = _create(cls, values)
+        self._enclosing[-1] = error
         members = {name: self._build_member(name, node, f"{label}.{name}") for name, node in attributes.items()}
         self._enclosing.pop()
         _set_attributes(error, members if own_class else members | vars(remote))
@@ -165,6 +175,14 @@ def _create(cls: type[BaseException], args: list[Any]) -> BaseException:
     return error
 
 
+def _create_validation_error(args: list[Any], text: str, linked_types: list[str]) -> BaseException:
+    error = load_validation_error(*args, linked_types=linked_types)
+    if str(error) != text:  # The text shows an input that JSON has changed, such as a date.
+        with suppress(TypeError):  # Older versions of Pydantic forbid subclasses.
+            override(error, {}, text, text)
+    return error
+
+
 def _set_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
     read_only = {}
     for name, value in attributes.items():
@@ -177,10 +195,8 @@ def _set_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
         override(error, read_only)
 
 
-def _can_print(error: BaseException) -> bool:
+def _try_print(convert: Callable[[object], str], error: BaseException) -> str | None:
     try:
-        str(error)
-        repr(error)
-    except Exception:  # noqa: BLE001  # These methods are the user's code, and may need a value that was not stored.
-        return False
-    return True
+        return convert(error)
+    except Exception:  # noqa: BLE001  # The user's `__str__` or `__repr__` may need a value that was not stored.
+        return None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import copy
 import re
+from abc import ABCMeta
 from functools import lru_cache
-from types import new_class
+from types import prepare_class
 from typing import Any, Final
 
 from tq.app.durable.serialization import NotStored, NotStoredError
@@ -15,6 +16,7 @@ from tq.errors import RemoteError
 
 CLASSES_MAX: Final = 1_024
 _MESSAGE: Final = "_tq_message"
+_SHOWN: Final = "_tq_shown"
 
 
 class NotStoredItem(NotStored):
@@ -146,8 +148,13 @@ def remote_class(class_path: str, bases: tuple[type, ...]) -> Any:
     return _create_class(module, qualname, (*bases, RemoteError), members)
 
 
-def override(error: Any, attributes: dict[str, Any], message: str | None = None) -> None:
-    """Move an error to a subclass in which read-only attributes have these values, and ``str`` returns ``message``."""
+def override(error: Any, attributes: dict[str, Any], message: str | None = None, shown: str | None = None) -> None:
+    """Move an error to a subclass in which read-only attributes have these values, and ``str`` returns ``message``.
+
+    ``repr`` then returns ``shown``, which defaults to the class name with the message.
+    """
+    if shown is not None:
+        attributes = {**attributes, _SHOWN: shown}
     if message is not None:
         attributes = {**attributes, _MESSAGE: message}
     object.__setattr__(error, "__class__", _overriding_class(error.__class__, tuple(attributes)))
@@ -159,16 +166,25 @@ def _overriding_class(cls: Any, names: tuple[str, ...]) -> type:
     """Return a subclass that equals ``cls``, so that a lookup such as ``HANDLERS[type(error)]`` still works."""
     members: dict[str, Any] = dict.fromkeys(names)  # These hide the descriptors of `cls`.
     if _MESSAGE in names:
-        members["__str__"] = lambda error: vars(error)[_MESSAGE]
-        members["__repr__"] = lambda error: f"{cls.__name__}({vars(error)[_MESSAGE]!r})"
+        # An instance that the user's code creates from this class has no stored message.
+        members["__str__"] = lambda error: vars(error)[_MESSAGE] if _MESSAGE in vars(error) else cls.__str__(error)
+        members["__repr__"] = lambda error: vars(error).get(_SHOWN) or f"{cls.__name__}({str(error)!r})"
     equality = {"__eq__": lambda this, other: other is this or cls == other, "__hash__": lambda _this: hash(cls)}
-    metaclass = type("StandInType", (type(cls),), equality)
-    return _create_class(cls.__module__, cls.__qualname__, (cls,), members, metaclass=metaclass)
+    return _create_class(cls.__module__, cls.__qualname__, (cls,), members, **equality)
 
 
-def _create_class(module: str, qualname: str, bases: tuple[type, ...], members: dict[str, Any], **options: Any) -> type:
+def _create_class(module: str, qualname: str, bases: tuple[type, ...], members: dict[str, Any], **methods: Any) -> type:
+    """Create a class without running the hooks of its bases or their metaclass. ``methods`` extend that metaclass."""
     members |= {"__module__": module, "__qualname__": qualname, "__slots__": ()}
-    return new_class(class_name(qualname), (*bases, ErrorStandIn), options, lambda body: body.update(members))
+    name = class_name(qualname)
+    metaclass: Any = prepare_class(name, bases)[0]
+    if methods or metaclass is not type:
+        standard = ABCMeta if issubclass(metaclass, ABCMeta) else type
+        metaclass = type(
+            "StandInType", (metaclass,), {"__new__": standard.__new__, "__init__": type.__init__, **methods}
+        )
+    created: type = metaclass(name, (ErrorStandIn, *bases), members)
+    return created
 
 
 def class_name(class_path: str) -> str:
