@@ -76,6 +76,10 @@ EDITIONS: Final[Mapping[int, Edition]] = MappingProxyType(
 )
 FIRST: Final = min(EDITIONS)
 LATEST: Final = max(EDITIONS)
+ADVICE: Final = (
+    f'give a new project `edition={LATEST}`. For an existing one, follow the manual\'s page "Editions", or set '
+    f"`edition={FIRST}` to keep its defaults"
+)
 
 
 def get_edition(year: int | None) -> Edition:

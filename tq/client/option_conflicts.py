@@ -7,6 +7,7 @@ from typing import Final
 
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
+from tq.errors import InvalidRequest
 from tq.system import Clock
 from tq.util.warn_once import OnceLogger
 
@@ -28,6 +29,21 @@ class StartCheck:
         """Check a task whose options are valid."""
         if not spec.promise and (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
             self._log.warn(spec.type, NEVER_DUE_MESSAGE, spec.type, *conflict)
+
+
+def reject_never_due(spec: TaskSpec, now_ms: int | None) -> None:
+    """Raise ``InvalidRequest`` if a time limit ends before the task may start, as in ``find_blocking_option``."""
+    try:
+        conflict = find_blocking_option(spec, now_ms)
+    except TypeError:  # An option is not a number. Encoding the task reports that with the option's name.
+        return
+    if conflict is not None:
+        option, explanation = conflict
+        raise InvalidRequest(
+            f"cannot submit task {spec.type}: `{option}` {explanation}. This limit includes the time until the task "
+            "is due",
+            detail={"field": option},
+        )
 
 
 def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:

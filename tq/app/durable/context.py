@@ -29,6 +29,16 @@ def context_outside_step() -> Context | None:
     return None if CURRENT_STEP.get() is not None else CURRENT.get(None)
 
 
+def may_be_replayed() -> bool:
+    """Return whether the running task has a step history.
+
+    An error that depends on the clock or on the app's edition must not arise there, because a replay could then fail
+    where the first run has succeeded.
+    """
+    context = CURRENT.get(None)
+    return context is not None and context.step_log is not None
+
+
 def context_for_wait(action: str) -> Context | None:
     """Return the context in which to record a wait, or None if no worker is running this code.
 
