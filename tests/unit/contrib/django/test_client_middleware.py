@@ -1,0 +1,118 @@
+"""Client middleware on Django's routes, which send a task after the caller's context has ended."""
+
+from contextlib import contextmanager
+
+import pytest
+from django.db import connection, transaction
+from django.test import override_settings
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from tests.unit.app.test_repeats import RequestId
+from tests.unit.app.test_routes import Recorder, SendTenant, tenant
+from tests.unit.contrib.django_site import BACKEND, TASKS
+from tq import App, Fatal
+from tq.contrib.django import app, on_commit
+from tq.contrib.django.framework import framework
+from tq.contrib.opentelemetry import TracingClient
+from tq.testing import memory_broker
+
+
+@framework.task()
+def invoice(): ...
+
+
+@app.durable_task(name="middleware.report")
+def report() -> None: ...
+
+
+ROUTES = {
+    "enqueue": lambda **options: invoice.enqueue(),
+    "on_commit": lambda **options: on_commit(report.options(**options)).submit(),
+    "submit_on_commit": lambda **options: report.options(**options).submit(),
+}
+
+
+@contextmanager
+def site(*middleware, **options):
+    options |= {"brokers": "127.0.0.1:1", "enqueue_on_commit": True, "submit_on_commit": True, "middleware": middleware}
+    with override_settings(TASKS=TASKS | {"default": BACKEND | {"OPTIONS": options}}), memory_broker() as broker:
+        broker.use(framework.task_backends["default"].app)
+        yield broker
+    connection.close()
+
+
+@pytest.mark.parametrize("edition", [2026, 2027])
+@pytest.mark.parametrize("route", ROUTES)
+def test_middleware_runs_once_at_the_call(route, edition):
+    recorder = Recorder()
+    with site(SendTenant(), recorder, edition=edition) as broker:
+        with transaction.atomic():
+            with tenant("acme"):
+                ROUTES[route]()
+            assert (len(recorder.before), broker.client.list().tasks) == (1, [])
+        (task,) = broker.client.list().tasks
+        assert (broker.client.get(task.id).headers["tenant"], len(recorder.before)) == ("acme", 1)
+
+
+def test_a_rejection_is_raised_after_the_commit():
+    committed = []
+
+    def view():
+        with transaction.atomic():
+            transaction.on_commit(lambda: committed.append(True))
+            on_commit(report.options(tags=["reject"]), robust=False).submit()
+
+    with site(SendTenant(), edition=2027) as broker:
+        with pytest.raises(Fatal):
+            view()
+        assert (committed, broker.client.list().tasks) == ([True], [])
+
+
+@pytest.mark.parametrize("has_request_span", [False, True])
+def test_only_a_committed_task_has_a_send_span(has_request_span):
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    with site(TracingClient(provider), edition=2027) as broker:
+        for is_rolled_back in (True, False):
+            with transaction.atomic():
+                if has_request_span:
+                    with provider.get_tracer("web").start_as_current_span("request") as request:
+                        invoice.enqueue()
+                else:
+                    invoice.enqueue()
+                transaction.set_rollback(is_rolled_back)
+        (send,) = [span for span in exporter.get_finished_spans() if span.name == "send default"]
+        headers = broker.client.get(send.attributes["messaging.message.id"]).headers
+    assert f"{(request if has_request_span else send).get_span_context().span_id:016x}" in headers["traceparent"]
+
+
+@pytest.mark.parametrize("route", ["on_commit", "submit_on_commit"])
+def test_a_repeat_after_the_commit_is_a_duplicate(route, caplog):
+    with site(TracingClient(TracerProvider()), RequestId(), SendTenant(), edition=2027) as broker:
+        for name, error_count in (("acme", 0), ("acme", 0), ("globex", 1)):
+            with transaction.atomic(), tenant(name):
+                ROUTES[route](idempotency_key="key")
+            assert sum("cannot submit task" in message for message in caplog.messages) == error_count
+        assert len(broker.client.list().tasks) == 1
+
+
+def test_send_with_start_in_a_transaction_is_reported(caplog):
+    call = report.options(unique="key").task()
+    with site():
+        app.signal("poke", int).send_with_start(call, 1)
+        assert "send_with_start" not in caplog.text
+        with transaction.atomic():
+            app.signal("poke", int).send_with_start(call, 1)
+    assert "`send_with_start()` does not wait for the transaction" in caplog.text
+
+
+def test_an_undo_that_on_commit_ignores_is_reported(caplog):
+    app = App()
+    book, release = app.task(name="middleware.book")(lambda: None), app.task(name="release")(lambda: None)
+    trip = app.durable_task(name="trip")(lambda: on_commit(book.options(undo=release)).submit())
+    with memory_broker() as broker:
+        broker.run(app)
+        trip.submit().result()
+    assert "ignores the `undo` of task middleware.book" in caplog.text
