@@ -76,7 +76,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return not any(path.startswith(location) or location.startswith(path) for location in locations) or None
 
 
-@pytest.hookimpl(tryfirst=True)  # Hypothesis parses all of tq if its hook finds a property test.
+@pytest.hookimpl(trylast=True)  # Syrupy must see the deselected tests, or it reports their snapshots as unused.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if suite := config.getoption("suite"):
         others = {item for item in items if suite not in suites_of(item)}
