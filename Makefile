@@ -133,8 +133,8 @@ soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MI
 powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
 	$(BIN)/python -m tests.system.powerloss
 
-mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10]
-	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES)
+mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10] [QUICK=1]
+	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES) $(if $(QUICK),--quick)
 
 ## Measure
 .PHONY: bench bench-docs bench-peers

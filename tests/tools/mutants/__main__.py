@@ -3,6 +3,10 @@
 Run it with ``make mutants``. ``caught.json`` lists the test that last caught each mutation. That test runs first, which
 takes seconds. If it passes, the changed files' unit tests run, and then the mutation's suites, until one fails. The
 exit status is 1 if a mutation survives, which means that the tests have a gap.
+
+``--quick`` checks the selection of ``make test`` instead. A mutation then counts as a survivor only if the quick tests
+of its package miss it and a test in ``costly_tests.txt`` catches it. ``make test-costs`` returns that test to the quick
+suite.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from tests.support.suites import COSTLY_TESTS_FILE, function_id
 from tests.tools.mutants import cluster, durable_state, raft, steps
 from tests.tools.mutants.plant import Mutant, plant
 from tests.tools.mutants.suites import CAUGHT, Failure, Suite, Tests, read_caught, single_test, sources
@@ -27,6 +32,12 @@ MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
 }
 RANDOM_SUITE = 1
 """The index of the randomized suite in a mutation's suites."""
+PACKAGE_TESTS = {
+    "app": ["tests/unit/app/durable/"],
+    "statemachine": ["tests/unit/statemachine/", "tests/simulation/statemachine/test_scripts.py"],
+    "worker": ["tests/unit/worker/durable/", "tests/unit/app/durable/"],
+}
+"""The tests for the mutations in a package, if they are not its directory in ``tests/unit/``."""
 
 
 def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
@@ -39,6 +50,18 @@ def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
         if (copy / own).exists():
             yield Tests((own,))
     yield from MUTANTS[mutant]
+
+
+def unit_suites(mutant: Mutant, by: str | None, costly: list[str]) -> Iterator[Suite]:
+    """Yield the quick tests of a mutation's packages, and then the tests that were too costly to be among them."""
+    if by and by.startswith("tests/unit/") and function_id(by) not in costly:
+        yield Tests(("--suite=quick", by))
+    packages = {change.path.split("/")[1] for change in mutant.changes}
+    paths = tuple(
+        path for package in sorted(packages) for path in PACKAGE_TESTS.get(package, [f"tests/unit/{package}/"])
+    )
+    yield Tests(("--suite=quick", *paths))
+    yield Tests(("--suite=unit", "-m", "not (slow or hypothesis)", *paths))
 
 
 def find_failure(copy: Path, mutant: Mutant, tried: Iterable[Suite]) -> Failure | None:
@@ -57,14 +80,17 @@ def main() -> int:
     parser.add_argument(
         "--minutes", type=float, default=float("inf"), help="start no further mutation after this many minutes"
     )
-    parser.add_argument("--random", action="store_true", help="use only the randomized suites; takes hours")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--random", action="store_true", help="use only the randomized suites; takes hours")
+    modes.add_argument("--quick", action="store_true", help="find mutations that only a costly unit test catches")
     options = parser.parse_args()
     chosen = [mutant for mutant in MUTANTS if not options.only or options.only in mutant.name]
     random.shuffle(chosen)  # Repeated short runs then cover all mutations eventually.
     caught = read_caught()
+    costly = COSTLY_TESTS_FILE.read_text("utf-8").splitlines()
     survivors = []
-    new_tests: set[str] = set()  # tests
-    tried_count = 0
+    new_tests: set[str] = set()
+    tried_count = caught_count = 0
     end_s = time.monotonic() + options.minutes * 60
     with sources() as copy:
         for mutant in chosen:
@@ -72,15 +98,20 @@ def main() -> int:
                 break
             began_s = time.monotonic()
             by = caught.get(mutant.name)
-            failure = find_failure(
-                copy, mutant, [MUTANTS[mutant][RANDOM_SUITE]] if options.random else suites(copy, mutant, by)
-            )
+            if options.quick:
+                failure = find_failure(copy, mutant, unit_suites(mutant, by, costly))
+                has_survived = failure is not None and function_id(failure.by) in costly
+            else:
+                tried = [MUTANTS[mutant][RANDOM_SUITE]] if options.random else suites(copy, mutant, by)
+                failure = find_failure(copy, mutant, tried)
+                has_survived = failure is None
+            caught_count += failure is not None and not has_survived
             tried_count += 1
             print(f"{tried_count}/{len(chosen)} {mutant.name} ({time.monotonic() - began_s:.0f} s)")
             print(f"    {f'{failure.by}: {failure.why}' if failure else 'NOT CAUGHT'}", flush=True)
-            if failure is None:
+            if has_survived:
                 survivors.append(mutant.name)
-            elif failure.by and failure.by != by and not options.random:
+            if failure and failure.by and failure.by != by and not options.random:
                 caught[mutant.name] = failure.by
                 new_tests |= {failure.by} if "::" in failure.by else set()
                 names = {entry.name for entry in MUTANTS}
@@ -89,7 +120,7 @@ def main() -> int:
         baseline_failure = Tests(tuple(sorted(new_tests))).run(copy) if new_tests else None
     if baseline_failure is not None:
         sys.exit(f"{baseline_failure.by} also fails without a mutation: {baseline_failure.why}")
-    print(f"{tried_count - len(survivors)} of {tried_count} caught; {len(chosen) - tried_count} were not tried")
+    print(f"{caught_count} of {tried_count} caught; {len(chosen) - tried_count} were not tried")
     for name in survivors:
         print(f"survived: {name}")
     return 1 if survivors else 0

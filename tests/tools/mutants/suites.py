@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 CAUGHT = Path(__file__).with_name("caught.json")
 TEST_TIMEOUT_S = 180
@@ -29,14 +31,14 @@ class Failure(NamedTuple):
 
 
 class Tests(NamedTuple):
-    """A suite of pytest files or node IDs."""
+    """A suite of pytest files or node IDs, which options may precede."""
 
     names: tuple[str, ...]
 
     def run(self, copy: Path) -> Failure | None:
         command = ["pytest", "-x", "-q", "--no-header", f"--timeout={TEST_TIMEOUT_S}", "-p", "no:cacheprovider"]
         run = _run(copy, [*command, *self.names], timeout_s=None)
-        if run is None or run.returncode == 0:
+        if run is None or run.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
             return None
         output = run.stdout + run.stderr
         failure = re.search(r"^(?:FAILED|ERROR) (\S+::.+?)(?: - .*)?$", output, re.MULTILINE)
@@ -101,7 +103,7 @@ def sources() -> Iterator[Path]:
     """Yield a temporary copy of everything that the tests need."""
     with tempfile.TemporaryDirectory(prefix="tq-mutants-") as scratch:
         copy = Path(scratch)
-        for name in ("tq", "tests"):
+        for name in ("tq", "tests", "docs"):
             shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy(ROOT / "pyproject.toml", copy)
         yield copy
