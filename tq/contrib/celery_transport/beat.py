@@ -226,15 +226,7 @@ class Scheduler(beat.Scheduler):
         Before 0.9.0, beat took that lock at startup, and only the schedule's next run released it. celery-singleton's
         locks do not expire by default, so the task would never run again if the lock stayed.
         """
-        try:
-            release_lock(self.app.tasks[entry.task], entry.args or (), entry.kwargs)
-        except Exception as error:  # noqa: BLE001  # The lock's backend can raise anything, which must not stop beat.
-            log.error(
-                "beat: cannot release the lock that an earlier beat may have taken for entry %s: %r. Release it "
-                "manually, because the task does not run while it is locked",
-                entry.name,
-                error,
-            )
+        release_lock(self.app.tasks[entry.task], entry)
         self._call_with_retry(partial(self._remove, client, entry.name))
 
     def _remove_obsolete(self, client: Client, existing: Mapping[str, CronInfo]) -> None:

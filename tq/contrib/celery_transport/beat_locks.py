@@ -7,10 +7,12 @@ celery-once and celery-singleton take a lock there, which the task releases. Onl
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from celery import Task
+from celery.beat import ScheduleEntry
 
 _Release = Callable[[Any, Sequence[Any], Mapping[str, Any]], object]
 _RELEASES: Final[Mapping[str, _Release]] = {
@@ -18,6 +20,8 @@ _RELEASES: Final[Mapping[str, _Release]] = {
     "celery_singleton": lambda task, args, kwargs: task.release_lock(args, kwargs),
 }
 """The function that releases a task's lock, by the package that defines the task's base class."""
+
+log = logging.getLogger("tq.contrib.under_celery.beat")
 
 
 def overrides_apply_async(task: Task | None) -> bool:
@@ -30,9 +34,18 @@ def takes_lock(task: Task | None) -> bool:
     return bool(_find_locking_packages(task))
 
 
-def release_lock(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    for package in _find_locking_packages(task):
-        _RELEASES[package](task, args, kwargs)
+def release_lock(task: Task, entry: ScheduleEntry) -> None:
+    """Release the lock that sending ``entry`` takes, or log why that has failed."""
+    try:
+        for package in _find_locking_packages(task):
+            _RELEASES[package](task, entry.args or (), entry.kwargs)
+    except Exception as error:  # noqa: BLE001  # The lock's backend can raise anything, which must not stop beat.
+        log.error(
+            "beat: cannot release the lock that an earlier beat may have taken for entry %s: %r. Release it manually, "
+            "because the task does not run while it is locked",
+            entry.name,
+            error,
+        )
 
 
 def _find_locking_packages(task: Task | None) -> set[str]:
