@@ -23,7 +23,7 @@ from tq.client.io.async_driver import AsyncDriver, open_socket
 from tq.client.middleware import MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent, TaskInfo
 from tq.client.operations.outbox import SUBMIT_METHODS, call_and_await_writes, current_outbox, write_to_outbox
-from tq.client.operations.outbox_bypass import warn_if_bypassing_outbox
+from tq.client.operations.outbox_bypass import IMMEDIATE_WRITES, warn_if_bypassing_outbox
 from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
@@ -56,10 +56,11 @@ def client_method(
     outbox instead of being sent.
     """
     name = operation.__name__
-    may_use_outbox = name in SUBMIT_METHODS
+    may_use_outbox, may_bypass_outbox = name in SUBMIT_METHODS, name in IMMEDIATE_WRITES
 
     async def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        warn_if_bypassing_outbox(name)
+        if may_bypass_outbox:
+            warn_if_bypassing_outbox(name)
         effects = operation(self._operations, *args, **kwargs)
         outbox = current_outbox() if may_use_outbox else None
         if outbox is not None:

@@ -117,6 +117,13 @@ def _split_envelope(raw: bytes, name: str) -> Envelope:
     return raw[:id_offset], raw[type_offset:payload_offset], raw[payload_offset + 1 :]
 
 
+def with_payload(spec: TaskSpec, payload: bytes, content_type: str) -> TaskSpec:
+    """Return a copy of a task with another payload. Unlike ``attrs.evolve``, it converts no field again."""
+    copy = _new(TaskSpec)
+    copy.__dict__.update(spec.__dict__, payload=payload, content_type=content_type)
+    return copy
+
+
 class SpecTemplate:
     """Quickly creates tasks that differ only in payload and ID, such as the calls of one function.
 

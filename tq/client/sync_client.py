@@ -21,7 +21,7 @@ from tq.client.io.sync_driver import SyncDriver
 from tq.client.middleware import MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent, TaskInfo
 from tq.client.operations.outbox import SUBMIT_METHODS, current_outbox, write_to_outbox
-from tq.client.operations.outbox_bypass import warn_if_bypassing_outbox
+from tq.client.operations.outbox_bypass import IMMEDIATE_WRITES, warn_if_bypassing_outbox
 from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
@@ -58,10 +58,11 @@ def client_method(
     part of its transaction, and are delivered after the commit.
     """
     name = operation.__name__
-    may_use_outbox = name in SUBMIT_METHODS
+    may_use_outbox, may_bypass_outbox = name in SUBMIT_METHODS, name in IMMEDIATE_WRITES
 
     def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        warn_if_bypassing_outbox(name)
+        if may_bypass_outbox:
+            warn_if_bypassing_outbox(name)
         effects = operation(self._operations, *args, **kwargs)
         if may_use_outbox and (outbox := current_outbox()) is not None:
             effects = write_to_outbox(effects, outbox, self._operations)
