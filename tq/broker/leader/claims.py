@@ -21,7 +21,8 @@ Proposing:
 Waking:
 
 - Ready tasks wake parked claims in the order in which they were parked, and only as many claims as they can satisfy.
-- A claim that loses its tasks to another one returns to the front of the line, with its original deadline.
+- A claim that loses its tasks to another one returns to the front of the line, with its original deadline. Tasks that
+  became ready later in its own entry wake it again.
 - Tasks that a woken claim leaves behind wake the next claims, so no task stays ready while a claim that could take it
   is parked. This happens if the claim was rejected, its session ended or is at its limit, its reply was full, or it
   took tasks of higher priority.
@@ -36,6 +37,7 @@ Ending:
 - A parked claim ends at its deadline or when its connection closes. A session has at most one parked claim. A second
   one, sent after a reconnect, replaces the first, which gets an empty reply.
 - An abandoned claim gets an empty reply. Any tasks that the state machine still grants to it are released immediately.
+- A client recalls its claim before it moves to the leader. If that claim is already proposed, it gets its result.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ from tq.errors import InvalidRequest, TqError
 from tq.model.enums import FEATURES, RELEASE, UNSTARTED, Feature
 from tq.model.positions import GRANT_FENCE
 from tq.protocol.grants import decode_grants
+from tq.protocol.peer import UNUSED_CLAIM_SEQ
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.views import queries
@@ -107,6 +110,8 @@ class ClaimManager:
         self.upcoming = UpcomingTasks()
         # An ordered set of the queues and task types for which an applied claim may have left ready tasks behind.
         self._to_recheck: dict[QueueAndType, None] = {}
+        # The claims that the entry being applied has parked again although tasks are ready for them.
+        self._passed_over: list[ParkedClaim] = []
         self._is_stopped = False
         self._orphaned_hooks: dict[str, list[str]] = {}  # Those that the parked claims take into account.
         self._log_time_ms = log_time_ms
@@ -226,6 +231,8 @@ class ClaimManager:
         if (orphaned := self._applier.machine.hooks.orphaned) and orphaned is not self._orphaned_hooks:
             self._orphaned_hooks = orphaned
             self.clear(None)  # The workers claim again, and then also take the calls of renamed hooks.
+        if self._passed_over:
+            self._end_passed_over()
         if self.batch_waits.to_review:
             self.batch_waits.review()
         if not self._to_recheck:
@@ -261,11 +268,15 @@ class ClaimManager:
         """Handle a worker's notice that it no longer wants the tasks of the claim with request ID ``rid``.
 
         A claim that is still waiting or proposed gets an empty reply. If the claim was already answered, the tasks that
-        it was granted under sequence number ``seq`` are released.
+        it was granted under sequence number ``seq`` are released. With ``UNUSED_CLAIM_SEQ``, the worker only wants a
+        prompt reply, so a proposed claim keeps its tasks.
         """
         parked = self._parked.get(session)
         for request in (parked, *self._proposed.get(session, ())):
             if request is not None and request.rid == rid and request.requester is requester:
+                if seq == UNUSED_CLAIM_SEQ and request is not parked:
+                    request.deadline_ms = self._clock.monotonic_ms()  # It must not be parked again.
+                    return
                 request.is_abandoned = True
                 self._unpark(request)
                 self._reply(request, [], self._applier.applied_index)
@@ -421,7 +432,20 @@ class ClaimManager:
         if result or remaining_ms <= 0 or not self._should_wait_again(request):
             self._reply(request, result, index)
         else:
+            if self._applier.machine.has_ready(request.queues, request.types, request.features):
+                self._passed_over.append(request)
             self._park(request, remaining_ms)
+
+    def _end_passed_over(self) -> None:
+        """Reply to the claims that got none of the ready tasks, unless the entry's new tasks have woken them.
+
+        Such a session usually holds as many tasks as it may, so proposing its claim again would not help.
+        """
+        passed_over, self._passed_over = self._passed_over, []
+        for request in passed_over:
+            if self._parked.get(request.claim.session) is request:
+                self._unpark(request)
+                self._reply(request, [], self._applier.applied_index)
 
     def _should_wait_again(self, request: ParkedClaim) -> bool:
         """Return whether a worker's claim that was granted no tasks should go back to waiting for some."""
@@ -432,11 +456,8 @@ class ClaimManager:
             return False
         if request.claim.seq <= self._last_seq(session):  # Its sequence number was already used for a grant.
             return False
-        # If tasks are ready but none was granted, the session already holds as many tasks as it may. Proposing the
-        # claim again would not help, so the worker gets an empty reply.
-        if request.batches and self._batch_delay_ms(request) == 0:
-            return False
-        return not self._applier.machine.has_ready(request.queues, request.types, request.features)
+        # If a batch is ready but was not granted, proposing the claim again would not help.
+        return not (request.batches and self._batch_delay_ms(request) == 0)
 
     def _park(self, request: ParkedClaim, remaining_ms: int) -> None:
         """Let a claim wait until a matching task is ready, ``remaining_ms`` have passed or its connection closes."""
