@@ -206,7 +206,8 @@ class _BaseStep(Generic[P, R]):
         """Return the result of the step that is being compensated. Call this inside the step's ``undo`` task.
 
         Returns:
-            The stored result, or None if there is none, for example because the step started but never finished.
+            The stored result, or None if there is none. An interrupted step has no result although it may have had an
+            effect, so find that effect by ``current().step_id``.
 
         Raises:
             InvalidState: The step has no ``undo``, or the current task is not a compensation.
@@ -401,7 +402,8 @@ def step(
             that are large or not serializable.
         undo: The compensation: a task with the same parameters as the function. If the durable task does not complete,
             tq submits the compensations of its steps in reverse order. Declare that task with
-            ``wait_for_cleanup=True``, and undo only what this call created, which ``current().step_id`` identifies.
+            ``wait_for_cleanup=True``, which edition 2027 does by default. Send ``current().step_id`` as the request's
+            idempotency key, and undo by that key, in a way that also defeats a request that arrives late.
         name: Identifies the step instead of the function's qualified name. After you rename a function, pass its old
             name, so that unfinished tasks still find their stored results.
         retry: The policy for trying the step again when it raises. Every try has the same ``step_id``, and the task

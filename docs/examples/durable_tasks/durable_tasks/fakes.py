@@ -12,18 +12,23 @@ class Bank:
     Attributes:
         charged: The amount charged in cents, by idempotency key.
         refunded: The amount refunded in cents, by idempotency key.
+        voided: The keys that can no longer be charged.
     """
 
     def __init__(self) -> None:
         self.charged: dict[str, int] = {}
         self.refunded: dict[str, int] = {}
+        self.voided: set[str] = set()
 
     async def charge(self, cents: int, key: str) -> str:
+        if key in self.voided:
+            raise ValueError(f"the key {key} was voided")
         self.charged.setdefault(key, cents)
         return f"receipt for {cents}"
 
     async def refund(self, key: str) -> None:
-        """Refund the charge with this key. Do nothing if there is no such charge."""
+        """Refund the charge with this key if there is one, and reject any later charge with that key."""
+        self.voided.add(key)
         if key in self.charged:
             self.refunded[key] = self.charged[key]
 
@@ -60,17 +65,22 @@ class Warehouse:
 
     Attributes:
         tables: For each table, the number of rows loaded from each file.
+        dropped: The names of the dropped tables, which cannot be used again.
         published: The name of the published table.
     """
 
     def __init__(self) -> None:
         self.tables: dict[str, dict[str, int]] = {}
+        self.dropped: set[str] = set()
         self.published = ""
 
     async def create(self, table: str) -> None:
+        if table in self.dropped:
+            raise ValueError(f"the table {table} was dropped")
         self.tables.setdefault(table, {})
 
     async def drop(self, table: str) -> None:
+        self.dropped.add(table)
         self.tables.pop(table, None)
 
     async def files(self, day: date) -> list[str]:

@@ -12,6 +12,7 @@ app = App()
 
 @app.task(name="durable_tasks.nightly.drop")
 async def drop(table: str) -> None:
+    # The table's name is the idempotency key. It cannot be used again, so a late request creates nothing.
     await WAREHOUSE.drop(table)
 
 

@@ -22,7 +22,8 @@ delivered = app.promise("delivered", Delivery)
 
 @app.task(name="durable_tasks.order.refund", retry=Retry(max_attempts=20))
 async def refund(order: str, cents: int) -> None:
-    # In a compensation, step_id is the ID of the original step, so it identifies the charge.
+    # In a compensation, step_id is the ID of the original step, so it identifies the charge even if that step was
+    # interrupted. The bank also voids the key, so a charge that arrives late is rejected.
     await BANK.refund(key=current().step_id)
 
 

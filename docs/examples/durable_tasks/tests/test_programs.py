@@ -48,6 +48,7 @@ def test_undelivered_order_is_refunded() -> None:
         with pytest.raises(TaskFailed, match="not delivered"):
             handle.result()
     assert fakes.BANK.refunded == fakes.BANK.charged
+    assert fakes.BANK.voided == set(fakes.BANK.charged)  # A late repeat of the charge would be rejected.
 
 
 @pytest.mark.parametrize(("answer", "used"), [(True, ["book", "search"]), (False, ["search"])])
