@@ -135,6 +135,10 @@ class Failures(Protocol):
         """How many of the dead tasks cannot be retried, for example because their steps were undone."""
 
     @property
+    def is_retry_unsafe(self) -> bool:
+        """Whether a bulk retry would repeat some of the compensated tasks."""
+
+    @property
     def lately(self) -> Sequence[int]:
         """The number of failures in each five-minute interval of the last hour."""
 
@@ -275,7 +279,7 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
     text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}"
     if group.compensated:
         text += f". {pluralize(group.compensated, 'task')} cannot be retried after compensation: use `tq run-again ID`"
-    if group.compensated == group.dead:
+    if group.compensated == group.dead or group.is_retry_unsafe:
         command = quote_command(f"tq list --state dead {options}", *task_filter.values())
         return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, count=group.dead)
     command = quote_command(f"tq retry --state dead {options}", *task_filter.values())

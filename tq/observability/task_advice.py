@@ -24,6 +24,7 @@ class Suggestion:
     command: str = ""
 
 
+RERUN_PARENT: Final = "nothing would undo a retry, so run the parent as a new task with `tq run-again ID`"
 FAILED_UNDOS_SHOWN: Final = 5
 _BY_DEAD_REASON: Final = {
     "poison": "the task may be crashing its process or running out of memory. Check its last log lines and the worker log",
@@ -40,6 +41,8 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
     ``workers`` are the connected workers. If none handles the task's type, similar names among their types point to a
     typo.
     """
+    if facts.get("is_undone_by_parent"):
+        return [*_suggest_for_undos(facts), Suggestion(RERUN_PARENT)]
     match facts["state"]:
         case "pending":
             return _suggest_for_pending(facts, workers)
@@ -56,17 +59,8 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
             return _suggest_worker(facts, workers)
         case "scheduled" | "waiting" if facts.get("snooze_error"):
             return [Suggestion("a snooze uses no attempt, so it repeats until the cause of this error is gone")]
-        # Compensation of the task's steps has started. Each compensation (undo) that was rejected or has failed needs
-        # the operator's attention.
         case "dead" | "cancelled" if facts.get("is_undone"):
-            rejected_types = dict.fromkeys(type_ for _id, type_, _reason in facts.get("refused_undos", ()))
-            return [
-                Suggestion(f"the compensation {type_} could not be submitted, so undo its step manually")
-                for type_ in rejected_types
-            ] + [
-                Suggestion(f"fix the cause, then retry the compensation {type_}", command("tq retry {}", id))
-                for id, type_, _state in facts.get("failed_undos", [])[:FAILED_UNDOS_SHOWN]
-            ]
+            return _suggest_for_undos(facts)
         # The error is stored in the step history, so every retry would raise it again.
         case "dead" if facts.get("is_error_replayed"):
             return [
@@ -77,6 +71,18 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
         case "dead":
             return _suggest_for_chord(facts)
     return []
+
+
+def _suggest_for_undos(facts: ExplainFacts) -> list[Suggestion]:
+    """Return advice for each compensation of the task's steps that was rejected or has failed."""
+    rejected_types = dict.fromkeys(type_ for _id, type_, _reason in facts.get("refused_undos", ()))
+    return [
+        Suggestion(f"the compensation {type_} could not be submitted, so undo its step manually")
+        for type_ in rejected_types
+    ] + [
+        Suggestion(f"fix the cause, then retry the compensation {type_}", command("tq retry {}", id))
+        for id, type_, _state in facts.get("failed_undos", [])[:FAILED_UNDOS_SHOWN]
+    ]
 
 
 def suggest_for_cleanup(facts: ExplainFacts) -> list[Suggestion]:

@@ -38,7 +38,7 @@ from tq.statemachine.attempts.session_state import Session, load_sessions
 from tq.statemachine.batches.gather import BatchLanes
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.dropped_work import DroppedWork
-from tq.statemachine.durable import children, pause, promises, run_again, signals, step_log, undo
+from tq.statemachine.durable import children, interruptions, pause, promises, run_again, signals, step_log
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.hooks import declarations
 from tq.statemachine.hooks.hook_index import HookIndex
@@ -400,7 +400,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.DependentsStep: dependencies.request_delivery,
     c.FormatRaise: lambda _ctx, _command: None,
     c.FormatUpgrade: lambda _ctx, _command: None,
-    c.UndosHold: undo.hold_all,
+    c.UndosHold: interruptions.hold_all,
     c.FinishedBytesSet: retained_bytes.set_limit,
     c.Purge: retry_purge.purge,
     c.JobStart: bulk_jobs.start_job,

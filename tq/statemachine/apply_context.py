@@ -84,6 +84,7 @@ class ApplyContext:
         "time_ms",
         "txn",
         "types",
+        "undo_cache",
         "values_changed",
     )  # fmt: skip
 
@@ -144,6 +145,7 @@ class ApplyContext:
         self.new_tombstones: list[bytes] | None = None  # Unwritten records, inside ``tombstones.batched``.
         # Results of ``retention_refs.find_referrer``, valid for one command.
         self.referrer_cache: dict[bytes, bytes | None] = {}
+        self.undo_cache: dict[bytes, frozenset[bytes]] = {}  # See ``compensated_children.UndoCache``.
         self.crons_changed = False  # Whether a schedule was added or removed.
         self.events = EventBatch()
         # The remaining attributes are returned in the ``ApplyResult``.

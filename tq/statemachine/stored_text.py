@@ -243,6 +243,11 @@ RETRY_AFTER_UNDO: Final = Template(
     "retry_after_undo",
     "cannot retry the task because compensation of its steps has started. Use `tq run-again` to run it as a new task",
 )
+RETRY_OF_UNDONE_CHILD: Final = Template(
+    "retry_of_undone_child",
+    "cannot retry the task because its parent has started to compensate it, so nothing would undo the retry. Use "
+    "`tq run-again` to run the parent as a new task",
+)
 PURGE_DURING_UNDO: Final = Template(
     "purge_during_undo", "cannot purge the task while its steps are being compensated. Try again afterwards"
 )

@@ -15,7 +15,7 @@ from tq.statemachine.attempts import history, suspects
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import Advance, Timer
-from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
+from tq.statemachine.durable import earlier_runs, interruptions, keyed_promises, pause, step_copy, undo
 from tq.statemachine.hooks import hook_submit
 from tq.statemachine.limits import key_limits, queue_limits, rejected_calls
 from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT, SUSPECTS_FORMAT, WORKFLOW_RULES_FORMAT
@@ -67,6 +67,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             task = must_load(ctx, id)
             if kind in _LEASE_ENDING_KINDS:
                 carrier.hand_over(ctx, task)
+                interruptions.hold_sagas(ctx, task)
             # A timeout fails the attempt. ``draw`` (random bits) and the timer's position ``fired`` determine the
             # jitter of the retry's backoff.
             if kind == Timer.TIMEOUT:

@@ -91,6 +91,7 @@ CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 # Log events that the driver writes as warnings.
 INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
+HOLD_REJECTED_EVENT: Final = "broker did not delay the compensation of an interrupted task"
 SINGLE_ITEMS_EVENT: Final = "cluster does not support batches yet, so batch tasks get one item at a time"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
 
@@ -206,6 +207,7 @@ class WorkerCore:
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
         self._feature_check.on_connected(hello, now_ms)
         self.attempts.cleanup_warnings.is_supported = not self._feature_check.lacks(cleanup_rows.FEATURE)
+        self.attempts.undo_holds.is_supported = not self._feature_check.lacks(m.HOLD_UNDOS_FEATURE)
         self._reporter.supports_facts = failure_facts.FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self.claimer.asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
@@ -220,6 +222,7 @@ class WorkerCore:
         self._register_rid = self._deregister_rid = None
         self.claimer.on_disconnected()
         self._reports.on_disconnected()
+        self.attempts.undo_holds.requests.on_disconnected()
         for queue in self.side_channel.queues:
             queue.on_disconnected()
         self._schedule_declarer.on_disconnected()
@@ -267,6 +270,8 @@ class WorkerCore:
         elif isinstance(message, m.CancelRunning):
             if message.session == self.session:
                 self.attempts.cancel(message.tasks, self.settings.lets_finish)
+        elif isinstance(message, m.HoldUndosReply):
+            self.attempts.undo_holds.requests.acknowledge(message.rid)
         elif isinstance(message, m.Recall):
             self.claimer.recall_limited()
         elif isinstance(message, m.RegisterReply):
@@ -312,6 +317,9 @@ class WorkerCore:
         attempts_ms = self.attempts.wake_ms
         if attempts_ms is not None and attempts_ms <= now_ms:
             self.attempts.fire_timers(now_ms)
+        holds = self.attempts.undo_holds
+        if holds.renewal_ms is not None and holds.renewal_ms <= now_ms:
+            holds.renew(now_ms)
         if self.state is WorkerState.DRAINING:
             self._continue_drain(now_ms)
         elif self.state is WorkerState.CLEANING_UP:
@@ -346,6 +354,8 @@ class WorkerCore:
             messages += side_channel.limits.take_messages(
                 self._next_rid, self.session, now_ms, may_acquire=self._register_rid is None
             )
+        if holds.requests.has_unsent:  # Holds precede the outcomes, which could start a compensation.
+            messages += holds.take_messages(self._next_rid, self.session or self._next_session_id, now_ms)
         if self._reports.has_unsent:
             # While prefetched tasks remain, more outcomes will follow soon. Wait for them, unless a claim is being sent
             # anyway.
@@ -375,6 +385,9 @@ class WorkerCore:
         attempts_ms = self.attempts.wake_ms
         if attempts_ms is not None:
             due_times_ms.append(attempts_ms)
+        holds = self.attempts.undo_holds
+        if holds.renewal_ms is not None:
+            due_times_ms.append(holds.renewal_ms)
         if self.state is not WorkerState.RUNNING and self.state is not WorkerState.STOPPED:
             due_times_ms.append(self._drain_until_ms)
         if self._is_connected and not self._is_disconnect_requested:
@@ -394,6 +407,8 @@ class WorkerCore:
                 reports_ms = self._reports.wake_ms()
                 if reports_ms is not None:
                     due_times_ms.append(reports_ms)
+                if (holds_ms := holds.requests.wake_ms()) is not None:
+                    due_times_ms.append(holds_ms)
                 declare_ms = self._schedule_declarer.wake_ms()
                 if declare_ms is not None and self.session is not None and self.state is WorkerState.RUNNING:
                     due_times_ms.append(max(declare_ms, now_ms))
@@ -503,7 +518,7 @@ class WorkerCore:
         self._logged_rejections.clear()  # If the worker is rejected again, that is logged again.
         self.session = self._next_session_id
         self._schedule_declarer.on_session_opened()
-        self.registration = reply
+        self.registration = self.attempts.undo_holds.registration = reply
         self.claimer.on_session_opened(reply.lease_ms)
         self.statistics.sessions += 1
         self._log_event("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
@@ -629,12 +644,16 @@ class WorkerCore:
         self._set_stopped()
         if was_stopped or self.session is None:
             return []
+        holds = self.attempts.undo_holds
         if on_new_connection:
             self._reports.on_disconnected()
+            holds.requests.on_disconnected()
         elif not self._is_connected or self._is_disconnect_requested or self._goaway_deadline_ms is not None:
             return []
-        messages: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()
+        for attempt in self.attempts.running.values():
+            holds.on_stopping(attempt)
+        messages = holds.take_messages(self._next_rid, self.session, now_ms)
         self.attempts.release_prefetched(now_ms)
         if self.leaves_subprocesses:
             self.attempts.postpone_returned(RETURN_DELAY_MS)
@@ -660,6 +679,10 @@ class WorkerCore:
             item = self._retry_or_drop(self._reports, rid, error)
             if item is not None:
                 self._reporter.replace_rejected(item, error)
+        elif rid in (holds := self.attempts.undo_holds.requests):
+            # The leader can be older than the broker that listed the feature.
+            if self._retry_or_drop(holds, rid, error) is not None and not isinstance(error, Unsupported):
+                self._log_event(HOLD_REJECTED_EVENT, {"error": error.message})
         elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
             pass  # The request declared the app's schedules, and the declarer has handled the error.
         elif (queue := next((queue for queue in self.side_channel.queues if rid in queue), None)) is not None:

@@ -30,6 +30,7 @@ from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 from tq.worker.core import (
+    HOLD_REJECTED_EVENT,
     INTERNAL_ERROR_EVENT,
     OPTIONAL_QUEUES_EVENT,
     SINGLE_ITEMS_EVENT,
@@ -80,6 +81,7 @@ WARNING_EVENTS: Final = APP_WARNING_EVENTS | {
     INTERNAL_ERROR_EVENT,
     SCHEDULES_UNSUPPORTED_EVENT,
     SINGLE_ITEMS_EVENT,
+    HOLD_REJECTED_EVENT,
     STEP_OUTLIVED_EVENT,
     UPDATE_RETRY_EVENT,
 }

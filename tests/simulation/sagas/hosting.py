@@ -2,11 +2,14 @@
 
 Every saga and resource has a path such as ``3/0/1``, whose first part is the number of its order. A saga's behaviour
 follows from its path and the seed, so that replays repeat it.
+
+The provider creates a resource some time after the request, whether or not the caller is still waiting.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
@@ -15,11 +18,35 @@ from tq import App, Fatal, Retry, first, group, sleep, step
 KEYS = 2
 DEPTH_MAX = 2
 PATTERNS = ("single", "gather", "task group", "group", "chain", "fan-out", "first", "timeout", "returned")
+LATENCY_S_MAX = 8  # Shorter than the lease, which is the bound of the guarantee.
 
 
 class Effect(NamedTuple):
     verb: str
     path: str
+
+
+class Provider:
+    """Applies each request after its latency. A repeated request joins the first one, as with an idempotency key."""
+
+    def __init__(self, seed: int, now: Callable[[], float]) -> None:
+        self._random, self._now = Random(seed), now
+        self._effects: list[tuple[float, Effect]] = []
+        self._created_at: dict[str, float] = {}
+
+    @property
+    def ledger(self) -> list[Effect]:
+        return [effect for _at, effect in sorted(self._effects, key=lambda item: item[0])]
+
+    def apply_now(self, verb: str, path: str) -> None:
+        self._effects.append((self._now(), Effect(verb, path)))
+
+    async def create(self, path: str) -> None:
+        if path not in self._created_at:
+            latency = self._random.random() * self._random.choice([0.5, 0.5, LATENCY_S_MAX])
+            self._created_at[path] = self._now() + latency
+            self._effects.append((self._created_at[path], Effect("create", path)))
+        await asyncio.sleep(max(0, self._created_at[path] - self._now()) + self._random.random() / 2 + 0.01)
 
 
 def order_of(path: str) -> int:
@@ -31,9 +58,12 @@ def key_of(path: str) -> str:
 
 
 class Hosting:
-    def __init__(self, seed: int, *, wait_for_cleanup: bool) -> None:
-        self.app = app = App(runtime="asyncio")
-        self.ledger: list[Effect] = []
+    def __init__(self, seed: int, now: Callable[[], float], *, wait_for_cleanup: bool) -> None:
+        # Every third seed keeps the defaults of an app without an edition, and names the option instead.
+        has_edition = seed % 3 != 1
+        self.app = app = App(edition=2027) if has_edition else App(runtime="asyncio")
+        option = {} if has_edition and wait_for_cleanup else {"wait_for_cleanup": wait_for_cleanup}
+        self.provider = provider = Provider(seed, now)
         self._seed = seed
         outages, retry = Random(seed), Retry(max_attempts=2, backoff_base=1)
         tagged = {"tags": lambda path: [path]}
@@ -48,29 +78,35 @@ class Hosting:
             await asyncio.sleep(outages.random())
             if outages.random() < 0.1:
                 raise ConnectionError
-            self.ledger.append(Effect("delete", path))
+            provider.apply_now("delete", path)
 
-        @step(name="create", undo=delete)
         async def create(path: str) -> None:
-            await asyncio.sleep(outages.random() / 2)
-            self.ledger.append(Effect("create", path))
-            await asyncio.sleep(outages.random() / 2)
+            await provider.create(path)
+
+        @step(name="refuse")
+        async def refuse() -> None:
+            await asyncio.sleep(0.3)
+            raise Fatal("the name is taken")
 
         @app.task(name="configure", **tagged)
         async def configure(_result: None, path: str) -> None:
             await asyncio.sleep(1)
-            self.ledger.append(Effect("configure", path))
+            provider.apply_now("configure", path)
 
-        @app.durable_task(name="saga", wait_for_cleanup=wait_for_cleanup, retry=retry, **tagged)
+        @app.durable_task(name="saga", retry=retry, **option, **tagged)
         async def saga(path: str):
             return await self._provision(path)
 
-        self.saga, self._create, self._configure = saga, create, configure
+        self.saga, self._configure, self._refuse = saga, configure, refuse
+        self._create = step(name="create", undo=delete)(create)
+        self._create_quickly = step(name="create quickly", undo=delete, timeout=1)(create)
+        self._create_in_child = app.task(name="create", retry=retry, **tagged)(create).options(undo=delete)
 
     async def _provision(self, path: str):
         plan = Random(f"{self._seed} {path}")
         for number in range(plan.choice([0, 1, 1, 2])):
             await self._create(f"{path}/r{number}")
+        await self._create_another_way(plan, f"{path}/r5")
         await sleep(plan.choice([0.1, 1, 6]))
         if path.count("/") < DEPTH_MAX and plan.random() < 0.7:
             one, two = (self.saga.options(**time_limits(plan)).task(f"{path}/{number}") for number in range(2))
@@ -81,6 +117,24 @@ class Hosting:
         if plan.random() < 0.25:
             raise plan.choice([Fatal, ConnectionError])("the provider rejected the order")
         return None
+
+    async def _create_another_way(self, plan: Random, path: str) -> None:
+        child = self._create_in_child.options(**time_limits(plan))
+        match plan.randrange(12):
+            case 0:
+                await self._create_quickly(path)
+            case 1:
+                async with asyncio.TaskGroup() as branches:
+                    branches.create_task(self._create(path))
+                    branches.create_task(self._refuse())
+            case 2:
+                await child.task(path)
+            case 3:
+                await child.options(idempotency_key=path).task(path)
+            case 4:
+                await group([child.task(path)])
+            case 5:
+                await asyncio.gather(child.task(path), self._refuse())
 
     async def _await_children(self, pattern: str, one, two, path: str) -> None:
         match pattern:

@@ -16,8 +16,9 @@ LEASE_S = 10
 
 def run(seed: int, *, wait_for_cleanup: bool = True) -> tuple[list[tuple[str, str]], Counter[str]]:
     """Return the violations, and the number of faults, effects and saga outcomes of each kind."""
-    random, hosting, counts = Random(seed), Hosting(seed, wait_for_cleanup=wait_for_cleanup), Counter[str]()
+    random, counts = Random(seed), Counter[str]()
     with cluster(seed=seed, lease=LEASE_S) as nodes:
+        hosting = Hosting(seed, lambda: nodes.now.timestamp(), wait_for_cleanup=wait_for_cleanup)
         nodes.use(hosting.app)
         workers = [nodes.worker(hosting.app) for _ in range(2)]
         for path in map(str, range(ORDERS)):
@@ -44,5 +45,5 @@ def run(seed: int, *, wait_for_cleanup: bool = True) -> tuple[list[tuple[str, st
         tasks = list(nodes.client.list_all())
     assert all(task.ended for task in tasks), f"seed {seed}: some tasks are unfinished"
     counts.update(f"saga {task.reason or task.state}" for task in tasks if task.type == "saga")
-    counts.update(effect.verb for effect in hosting.ledger)
-    return list(find_violations(tasks, hosting.ledger)), counts
+    counts.update(effect.verb for effect in hosting.provider.ledger)
+    return list(find_violations(tasks, hosting.provider.ledger)), counts

@@ -476,6 +476,18 @@ CASES: list[tuple[Message, str]] = [
         "00000005 36 8317f5f5",
     ),
     (
+        m.Failures(23, True, True, True),
+        "00000006 36 8417f5f5f5",
+    ),
+    (
+        m.HoldUndos(9, SESSION, [[ID, True]]),
+        "00000028 52 830950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0ff5",
+    ),
+    (
+        m.HoldUndosReply(9),
+        "00000003 d2 8109",
+    ),
+    (
         m.FailuresReply(23, 45, [{"queue": "mail", "dead": 2}], True),
         "00000019 b6 8417182d81a2657175657565646d61696c646465616402f5",
     ),

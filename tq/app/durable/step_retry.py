@@ -108,6 +108,8 @@ def run_tries(
             try:
                 value = (yield one_try) if limits is None else (yield from limits.run_try(one_try))
             except Exception as error:
+                if policy.timeout_ms is not None and isinstance(error, TimeoutError):
+                    call.note_interruption()
                 failed_tries += 1
                 backoff_ms = _record_failed_try(call, policy, failed_tries, error)
                 if backoff_ms is None:

@@ -22,6 +22,7 @@ from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
+from tq.worker.attempts.open_steps import track_abandoned_thread
 
 POLL_S: Final = 0.05  # The worker can interrupt the waiting thread only between two waits.
 ABANDONED_THREADS_MAX: Final = 64  # Per process. Beyond this, a timeout is raised only when its thread has exited.
@@ -73,7 +74,8 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
         while not thread.finished.is_set() and (left_ms := deadline_ms - clock.monotonic_ms()) > 0:
             thread.finished.wait(min(left_ms / 1000, POLL_S))
     finally:
-        is_abandoned = thread.abandon()
+        if is_abandoned := thread.abandon():
+            track_abandoned_thread(thread)
     if is_abandoned or thread.elapsed_ms > timeout_ms:
         # If too many abandoned threads are still blocked, wait, so that retries cannot start ever more threads.
         while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:

@@ -74,6 +74,8 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
         del row["compensated"]
     if not request.differing:
         del row["differing"], row["other_message"]
+    if not request.is_retry_unsafe:
+        del row["is_retry_unsafe"]
     return row | {
         "lately": [counts.get(bucket, 0) for bucket in range(current_bucket - TREND_BUCKETS + 1, current_bucket + 1)]
     }

@@ -46,7 +46,7 @@ from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.decode import to_array
-from tq.statemachine.durable import continue_as_new, record_ids, undo
+from tq.statemachine.durable import continue_as_new, interruptions, record_ids, undo
 from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.views import last_log_lines
 from tq.store.txn import ReadTxn
@@ -167,6 +167,25 @@ class WorkerHandlers:
             with suppress(Backpressure, NotLeader):  # The next heartbeat tries again.
                 size = len(ids) * ITEM_BYTES
                 self._leadership.propose(commands.UndosHold(ids), len(ids), size, lambda _result, _index: None)
+
+    @handles(m.HoldUndos)
+    def hold_undos(self, requester: Requester, message: m.HoldUndos) -> None:
+        """Delay the compensations that cover interrupted tasks, and reply once the delay is stored.
+
+        The worker's API key needs access only to the interrupted tasks. The reply reveals nothing about their sagas.
+        """
+        txn, rid = self._replica.txn, message.rid
+        items = [(id, holds_own) for id, holds_own in message.items if is_task_visible(txn, requester, id)]
+        ids = interruptions.list_to_hold(txn, items)
+        # In an older log format, the command would prevent a downgrade of tq.
+        if not ids or self._replica.machine.format < commands.UndosHold.SINCE:
+            requester.send(m.HoldUndosReply(rid))
+            return
+        respond = make_responder(requester, rid, lambda _result, _index: m.HoldUndosReply(rid))
+        parts = [ids[start : start + limits.BATCH_TASKS_MAX] for start in range(0, len(ids), limits.BATCH_TASKS_MAX)]
+        for part in parts:  # Commands are applied in order, so only the last one needs a response.
+            done = respond if part is parts[-1] else lambda _result, _index=0: None
+            self._leadership.propose(commands.UndosHold(part), len(part), len(part) * ITEM_BYTES, done)
 
     @handles(m.DrainWorker)
     def drain(self, requester: Requester, message: m.DrainWorker) -> None:

@@ -136,6 +136,7 @@ class StatusReporter:
             "batches": BATCHES_FORMAT,
             manifest.FEATURE: MANIFESTS_FORMAT,
             cleanup_rows.FEATURE: CLEANUP_FORMAT,
+            m.HOLD_UNDOS_FEATURE: CLEANUP_FORMAT,  # A much older leader would close the connection on that request.
         }
         features = [name for name, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
         # Workers use these features unasked, so they must not be what raises the format and rules out a downgrade.

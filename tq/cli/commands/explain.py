@@ -185,6 +185,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
             return [f"run `tq status {id}` to see the result"]
         case "dead" | "cancelled" if new_task_id := facts.get("run_again_by"):
             return [*trace, f"the task was rerun as a new task. Check that task with `tq explain {new_task_id}`"]
+        case _ if facts.get("is_undone_by_parent"):
+            return [*trace, *fixes]
         case "dead" | "cancelled" if facts.get("is_undone"):
             rerun = (
                 "the task cannot be retried because its steps were compensated. Run it as a new task with `tq "

@@ -22,6 +22,7 @@ from tq.cli.base import (
 from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
+from tq.util.quantities import pluralize
 
 PIPE_COLUMNS = (
     "dead", "retrying", "error", "place", "queue", "type", "first_at", "last_at", "message", "example",
@@ -47,7 +48,7 @@ def failures(
     """Count dead and retrying tasks, grouped by error and code location.
 
     To retry one group, pass the values from its row to tq retry --type TYPE --error CLASS --place FILE:FUNCTION. A task
-    whose steps were compensated cannot be retried. Use tq run-again ID to run it as a new task.
+    that was compensated cannot be retried. Use tq run-again ID to run it, or its parent, as a new task.
 
     Example: tq failures --watch
     """
@@ -87,10 +88,17 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
         )
     if not groups:
         print_message("there are no dead or retrying tasks")
-    elif lines_max is None and any(group["differing"] for group in groups):
-        print_message(
-            "some groups have several messages, and show only the latest. List a group's tasks with `tq list --error CLASS`"
-        )
+    elif lines_max is None:
+        if any(group["differing"] for group in groups):
+            print_message(
+                "some groups have several messages, and show only the latest. List a group's tasks with "
+                "`tq list --error CLASS`"
+            )
+        if compensated := sum(group["compensated"] for group in groups):
+            print_message(
+                f"do not retry the {pluralize(compensated, 'compensated task')} in these groups. `tq explain ID` shows "
+                "what to run instead"
+            )
 
 
 def _mark_message(group: dict[str, Any]) -> str:

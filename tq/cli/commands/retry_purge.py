@@ -331,7 +331,8 @@ class BulkCommand:
         """For ``tq retry``, explain a likely reason why a task could not be retried, and name the alternative."""
         if self.action == "retry":
             print_message(
-                "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task"
+                "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task. "
+                "A bulk retry also skips a child that its parent has compensated"
             )
 
     def format_summary(self, job: Any) -> str:

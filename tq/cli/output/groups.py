@@ -8,6 +8,7 @@ from tq.cli.base import CliEnv, Format
 from tq.cli.output import render
 from tq.model.enums import STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
+from tq.observability.task_advice import RERUN_PARENT
 
 FIELDS = (
     "id", "name", "state", "cancelling", "reason", "members", "open", "group", "awaited_by", "queues", "created_at", "ended_at"
@@ -50,8 +51,11 @@ def suggest_next_steps(facts: ExplainFacts) -> list[str]:
             return []
     # The group has ended unsuccessfully. Each of these members is [ID, state].
     members = facts.get("failed_members")
+    retry = (
+        f"run `tq retry {id}` to retry the members that did not complete, followed by the tasks that depend on the "
+        "group"
+    )
     return [
         *([f"run `tq explain {members[0][0]}` to check the first member that did not complete"] if members else []),
-        f"run `tq retry {id}` to retry the members that did not complete, followed by the tasks that depend on the "
-        "group",
+        RERUN_PARENT if facts.get("is_undone_by_parent") else retry,
     ]

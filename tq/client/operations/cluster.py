@@ -105,13 +105,15 @@ class ClusterOperations(BaseOperations):
         Args:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        try:
-            reply = yield from self.request(lambda rid: m.Failures(rid, True, True), m.FailuresReply, timeout)
-        except Unsupported:  # Brokers before 0.7.0 do not compare messages.
+        flags = [True] * m.Failures.LATER
+        while True:
             try:
-                reply = yield from self.request(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
-            except Unsupported:  # Brokers before 0.4.0 do not count compensated tasks.
-                reply = yield from self.request(m.Failures, m.FailuresReply, timeout)
+                reply = yield from self.request(lambda rid: m.Failures(rid, *flags), m.FailuresReply, timeout)
+                break
+            except Unsupported:  # Each flag was added by another release, and an older broker rejects it.
+                if not flags:
+                    raise
+                flags.pop()
         return [decode.failure_group(row) for row in reply.failures]
 
     def history(

@@ -28,7 +28,7 @@ from tq.statemachine.commands import (
     SessionOpen,
     SessionsEnd,
 )
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import interruptions, undo
 from tq.statemachine.hooks import declarations as hook_declarations
 from tq.statemachine.limits import limit_changes, task_limits
 from tq.statemachine.manifests import deploys
@@ -123,6 +123,7 @@ def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
 
 def record_crash(ctx: ApplyContext, task: Task, spared: Container[bytes] = ()) -> None:
     """End an attempt whose lease was lost. The task is queued again unless it is cancelled or has crashed too often."""
+    interruptions.hold_sagas(ctx, task)
     if halving.can_halve(task):
         halving.halve(ctx, task, None, halving.BATCH_LOST.to_stored(ctx.state_format))
         return

@@ -144,6 +144,7 @@ def _append_step(
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
+        ctx.undo_cache.pop(id, None)
     # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
     # restricts the task to newer workers. Log entries in older formats never set it.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))

@@ -26,7 +26,7 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, JOB_CANCEL, JOB_OPERATIONS, JOB_RETRY, NO_FAILURE, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import JobBegin, JobStart, JobStep, JobStop, Op
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import compensated_children, undo
 from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -299,18 +299,22 @@ def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> b
     return raw[t.STATE_OFFSET] in states and keys.unpack_u64(raw[t.CREATED_OFFSET : t.CREATED_OFFSET + 8]) <= until_ms
 
 
-def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
+def is_protected(txn: ReadTxn, verb: int, task: Task, undo_cache: compensated_children.UndoCache) -> bool:
     """Return whether a bulk retry or purge must skip this finished task. ``verb`` selects which of the two it is.
 
     A purge skips a task whose compensations have yet to run, or whose result another task still needs.
 
     A retry skips a task that ended without failing (``NO_FAILURE``). Examples are a task that a newer submission
-    replaced, and a failure handler that was not needed. A retry also skips a task whose steps were compensated, or
-    whose dependencies still cannot be met.
+    replaced, and a failure handler that was not needed. A retry also skips a compensated child, and a task whose
+    steps were compensated or whose dependencies still cannot be met.
     """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
-    return task.reason in NO_FAILURE or dependency_edges.validate_retry(txn, task) is not None
+    return (
+        task.reason in NO_FAILURE
+        or compensated_children.is_skipped(txn, task, undo_cache)
+        or dependency_edges.validate_retry(txn, task, undo_cache) is not None
+    )
 
 
 # ---- Internals ----
@@ -381,7 +385,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
                 continue
             job.matched += 1
             # Some tasks must be left alone, for example because another task still needs their result.
-            if is_protected(ctx.txn, job.verb, task):
+            if is_protected(ctx.txn, job.verb, task, ctx.undo_cache):
                 continue
             if job.verb == JOB_RETRY:
                 retry_task(ctx, task, job.delay_ms)

@@ -213,7 +213,7 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
             int(task.state),
             to_wire(stored_text.NOT_RETRYABLE(state=task.state.name.lower()).to_error(InvalidState)),
         ]
-    error = dependency_edges.validate_retry(ctx.txn, task)
+    error = dependency_edges.validate_retry(ctx.txn, task, ctx.undo_cache)
     if error is not None:
         return [int(task.state), to_wire(error)]
     # One log entry may read only a limited number of bytes. Beyond that, the error tells the client to try again.

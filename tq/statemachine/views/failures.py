@@ -25,7 +25,7 @@ from tq.model.enums import State
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import step_log
+from tq.statemachine.durable import compensated_children, step_log
 from tq.statemachine.log_formats import END_ERRORS_FORMAT, FORMAT, GENERATED_FRAMES_FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
@@ -73,7 +73,8 @@ class FailureGroup:
 
     ``first_ms`` and ``last_ms`` are the end times of attempts, and ``example`` is the latest task. ``steps`` counts the
     failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
-    and ``other_message`` is one of their messages.
+    and ``other_message`` is one of their messages. ``is_retry_unsafe`` means that a bulk retry would repeat a
+    compensated child, because the log format is too old to skip it.
     """
 
     queue: str
@@ -90,17 +91,19 @@ class FailureGroup:
     steps: dict[int, int] = attrs.field(factory=dict)
     differing: int = 0
     other_message: str = ""
+    is_retry_unsafe: bool = False
     members: list[Failure] = attrs.field(factory=list)
 
     def add(self, failure: Failure) -> None:
         """Add a failure to the group's counts. The most recent failure becomes the group's example.
 
         ``steps`` counts the failures in each period of ``STEP_MS``. ``compensated`` counts the dead tasks whose
-        completed steps were undone.
+        work was undone, by their own compensations or by those of a parent.
         """
         if failure.is_dead:
             self.dead += 1
             self.compensated += failure.is_compensated
+            self.is_retry_unsafe |= failure.is_retry_unsafe
         else:
             self.retrying += 1
         self.members.append(failure)
@@ -140,6 +143,7 @@ class Failure:
     may_change: bool = False
     bytes_searched: int = 0
     message_hash: bytes = b""  # The hash also covers the part that was cut from a long message.
+    is_retry_unsafe: bool = False
 
 
 @attrs.define
@@ -153,6 +157,7 @@ class FailureSearch:
     groups: dict[tuple[str, str, str, str], FailureGroup] = attrs.field(factory=dict)
     is_complete: bool = True
     next_cache: dict[bytes, Failure | None] = attrs.field(factory=dict)
+    _undo_cache: compensated_children.UndoCache = attrs.field(factory=dict)
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
         """Group the dead tasks and the tasks that await a retry by their error, and store the result in ``groups``.
@@ -176,7 +181,8 @@ class FailureSearch:
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                 else:
-                    failure = _read_failure(txn, key[keys.ENDED_ID])  # A timer's key has the same layout.
+                    # A timer's key has the same layout.
+                    failure = _read_failure(txn, key[keys.ENDED_ID], self._undo_cache)
                     cost += 1 + (0 if failure is None else failure.bytes_searched / TASK_COST_BYTES)
                 self.next_cache[key] = failure
                 if failure is not None:
@@ -203,7 +209,7 @@ class FailureSearch:
         group.add(failure)
 
 
-def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
+def _read_failure(txn: ReadTxn, id: bytes, undo_cache: compensated_children.UndoCache) -> Failure | None:
     """Return the latest failure of a task that is dead or awaits a retry, or None if it has none."""
     raw = txn.get(Table.TASKS, id)
     if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
@@ -227,12 +233,25 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     # The steps of a dead task may be compensated (`is_undone`) later. Its failure would then change, so the next search
     # must read it again.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
+    is_undone_child = is_dead and compensated_children.find_compensation(txn, task, undo_cache) is not None
+    is_retry_unsafe = is_undone_child and not steps.is_undone and not compensated_children.is_enforced(txn)
+    may_change |= is_retry_unsafe or (is_dead and not is_undone_child and compensated_children.has_parent(txn, task))
     may_change |= state_format < GENERATED_FRAMES_FORMAT and place.startswith(_GENERATED_PATHS)
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
     return Failure(
-        kind, is_dead, first_ms or at_ms, at_ms, id, message, steps.is_undone, may_change, bytes_searched, message_hash
+        kind,
+        is_dead,
+        first_ms or at_ms,
+        at_ms,
+        id,
+        message,
+        is_compensated=steps.is_undone or is_undone_child,
+        may_change=may_change,
+        bytes_searched=bytes_searched,
+        message_hash=message_hash,
+        is_retry_unsafe=is_retry_unsafe,
     )
 
 

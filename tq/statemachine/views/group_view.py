@@ -11,6 +11,7 @@ from tq.errors import InvalidRequest, NotFound
 from tq.model.enums import FINAL_STATES, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, final_error
 from tq.model.explain_facts import WireFacts
 from tq.model.views import GroupView, TaskView
+from tq.statemachine.durable import compensated_children
 from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_view, view_bytes
@@ -107,6 +108,8 @@ def explain_group(
             f"completed: {total:,} {of_total} succeeded" if total else "completed: the group has no members",
             facts,
         )
+    if record.state in FINAL_STATES and _has_compensated_member(txn, record):
+        facts["is_undone"] = facts["is_undone_by_parent"] = True
     if record.state is State.CANCELLED:
         return f"cancelled: {members['completed']:,} {of_total} completed", facts
     if record.reason == Reason.ABANDONED:
@@ -120,7 +123,10 @@ def explain_group(
     if record.state is State.DEAD:
         first = facts["failed_members"]
         example = f"; the first failure is {_describe_member(first[0])}" if first else ""
-        return f"dead: {failed:,} {of_total} did not complete{example}; retrying the group reruns them", facts
+        outlook = (
+            "its parent has started to compensate it" if "is_undone" in facts else "retrying the group reruns them"
+        )
+        return f"dead: {failed:,} {of_total} did not complete{example}; {outlook}", facts
     ended = total - sum([record.counts[state] for state in group_record.UNFINISHED_STATES])
     progress = f"running: {ended:,} {of_total} finished" + (f", {failed:,} of them unsuccessfully" if failed else "")
     if record.unfinished_count:
@@ -187,6 +193,16 @@ def _scan_incomplete(txn: ReadTxn, record: Group, *, with_steps: bool) -> Iterat
         if len(rows) < PAGE_MEMBERS:
             return
         position = rows[-1].position
+
+
+def _has_compensated_member(txn: ReadTxn, record: Group) -> bool:
+    """Return whether a saga has started to compensate one of the first members that a retry would run again."""
+    ids = [id for id, _state, _reason in islice(_scan_incomplete(txn, record, with_steps=True), PAGE_MEMBERS)]
+    cache: compensated_children.UndoCache = {}
+    return any(
+        compensated_children.find_compensation(txn, t.unpack(id, raw), cache) is not None
+        for id, raw in txn.get_many(Table.TASKS, ids).items()
+    )
 
 
 def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:

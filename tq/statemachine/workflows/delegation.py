@@ -18,7 +18,7 @@ from tq.model.task_spec import ON_DONE
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.durable import cancelled_children, cleanup_record, undo
+from tq.statemachine.durable import cancelled_children, cleanup_record, compensated_children, undo
 from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import task as t
@@ -169,6 +169,8 @@ def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
         if task is None and group.load(ctx, current) is None:  # The item was purged.
             return None
         if task is not None and undo.validate_retry(ctx.txn, task) is not None:  # Its steps were compensated.
+            return None
+        if task is not None and compensated_children.validate_retry(ctx.txn, task, ctx.undo_cache):
             return None
         remaining += parents
     return list(reversed(visited))

@@ -26,7 +26,7 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_NAMES, ON_SUCCESS
 from tq.statemachine import stored_text
-from tq.statemachine.durable import cleanup_record, suspension_record, undo
+from tq.statemachine.durable import cleanup_record, compensated_children, suspension_record, undo
 from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -235,13 +235,13 @@ def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
     return None
 
 
-def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
+def validate_retry(txn: ReadTxn, task: Task, undo_cache: compensated_children.UndoCache) -> InvalidState | None:
     """Return the error that forbids retrying a finished task, or None if it may be retried.
 
-    A retry is rejected if the task's steps were compensated or taken over by a rerun. It is also rejected if one of the
-    task's dependencies cannot be met, because the task would be skipped immediately.
+    A retry is rejected if the task or its steps were compensated, or if a rerun took them over. It is also rejected if
+    one of the task's dependencies cannot be met, because the task would be skipped immediately.
     """
-    if undo_error := undo.validate_retry(txn, task):
+    if undo_error := undo.validate_retry(txn, task) or compensated_children.validate_retry(txn, task, undo_cache):
         return undo_error
     # Dependencies that were all met once are not checked again.
     if not has_open_dependencies(txn, task):

@@ -65,6 +65,7 @@ async def load_page(
         "explanation": strip_state(group.state, explanation.why),
         "causes": select_decisive(explanation.causes),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
+        "is_undone": facts.get("is_undone", False),
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total - unfinished_count,

@@ -19,7 +19,8 @@ Invariants:
 - A handler is asked to stop once. After the grace period, a process is killed. Any other handler keeps its slot.
 - A compensation must not overtake its step. While a stopped attempt has open steps (``open_steps.py``), heartbeats
   list it even without a lease, which makes the broker hold the compensation. Its cancellation is not reported
-  until the steps end, because that report would start the compensation.
+  until the steps end, because that report would start the compensation. ``undo_holds.py`` also delays the
+  compensation of work whose request may still be in flight.
 
 A crashed child process is not reported. The worker stops renewing that lease, and when the lease expires the broker
 counts a crash for that attempt only. Reporting it immediately would need a new outcome in the protocol, because the
@@ -63,6 +64,7 @@ from tq.worker.attempts.open_steps import find_open_steps
 from tq.worker.attempts.outcomes import CRASHED, ITEMIZED, MISMATCHED, STOPPED, STOPPED_OUTCOME, outcome_of_error
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import AttemptState, Channel
+from tq.worker.attempts.undo_holds import UndoHolds
 from tq.worker.attempts.value_channel import ValueChannel
 from tq.worker.context import Context, is_last_attempt
 from tq.worker.durable.flush import stopping_outcome
@@ -144,6 +146,7 @@ class AttemptTracker:
         # The stopped attempts that had open steps at the last check, by fence.
         self._with_open_steps: dict[int, RunningAttempt] = {}
         self._withheld: dict[int, OutcomeItem] = {}  # The cancellations of such attempts, which are not reported yet.
+        self.undo_holds = UndoHolds(clock)
         self._handlers = handlers
         self._clock = clock
         self._reports = reports
@@ -478,6 +481,8 @@ class AttemptTracker:
         if attempt.stop_reason is not None:
             self._notify_stopped(attempt)
             self._watch_open_steps(attempt)
+        if kind != COMPLETE or attempt.handler.is_durable:
+            self.undo_holds.on_finished(attempt, has_completed=kind == COMPLETE)
         # No outcome will carry this attempt's last log lines, so they are sent separately.
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
             self.last_lines.enqueue(attempt)
@@ -732,6 +737,7 @@ class AttemptTracker:
             attempt.stop_reason = reason
             for item in attempt.items:
                 item.stop_reason = item.stop_reason or reason
+            self.undo_holds.on_stopping(attempt)
             self.to_stop.append(attempt)
             # For a timeout, a missed deadline or a lost lease, the worker reports no outcome that could carry the
             # attempt's last log lines. They are sent separately.

@@ -29,6 +29,7 @@ From the child to the worker:
 - ``[VALUE, fence, number, name, content type, data]`` sets a stored value.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[TASK_WAITS, fence, count]`` is the number of calls that are waiting for other tasks.
+- ``[INTERRUPTED_STEPS, fence, [[holds own compensations, monotonic time], ...]]`` may precede OUTCOME.
 - ``[ITEM, fence, kind, body]`` is the outcome of a batch's next item. All together could exceed a frame's size.
 - ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
@@ -63,6 +64,7 @@ CLUSTER: Final = 13
 LIMIT_DETAIL: Final = 14
 DRAIN: Final = 15
 TASK_WAITS: Final = 16
+INTERRUPTED_STEPS: Final = 17
 
 MUST_NOT_IDLE: Final = "must not idle"
 """Follows the fields of a paused task's step history if its try may not idle. Older children ignore it."""

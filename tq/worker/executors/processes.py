@@ -485,6 +485,9 @@ class ProcessExecutor:
             elif kind == pipe_protocol.RUNNING_STEPS:
                 if fence == attempt.fence:
                     attempt.child_steps = [(name, started_ms) for name, started_ms in fields[0]]
+            elif kind == pipe_protocol.INTERRUPTED_STEPS:
+                if fence == attempt.fence:
+                    attempt.context.side_state.step_interruptions.update(fields[0])
             elif kind == pipe_protocol.TASK_WAITS:
                 if fence == attempt.fence:
                     attempt.context.task_waits = fields[0]

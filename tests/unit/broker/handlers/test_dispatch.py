@@ -18,10 +18,11 @@ LEADERS = {
     m.SubmitTask, m.CancelTask, m.RetryTasks, m.PurgeTasks, m.RegisterWorker, m.ClaimTask, m.TaskResult, m.Heartbeat,
     m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.Resolve, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
     m.GetInputs, m.Tell, m.Hear, m.ReadStream, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
-    m.ChangeLimit, m.OfferLimit, m.AcquireLimits, m.SettleLimits,
+    m.ChangeLimit, m.OfferLimit, m.AcquireLimits, m.SettleLimits, m.HoldUndos,
 }  # fmt: skip
 WRITES = LEADERS - {
     m.Heartbeat,
+    m.HoldUndos,
     m.Progress,
     m.Workers,
     m.ClaimTask,
