@@ -83,6 +83,7 @@ nav:
           - docs/reference/api/integrations.md
       - docs/reference/cli.md
       - docs/reference/configuration.md
+      - docs/reference/editions.md
       - docs/reference/defaults.md
       - docs/reference/http.md
       - docs/reference/lifecycle.md
