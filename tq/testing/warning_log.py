@@ -19,6 +19,7 @@ from tq.model.declared_options import DEFAULT_QUEUE
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
+from tq.worker.durable.advice import FAILED_TRY_EVENT
 from tq.worker.logger import LOGGER_NAME
 
 UNSERVED_EVENT: Final = "no running worker can start a task"
@@ -35,7 +36,8 @@ class SimulatedWorkerLog:
     """The logger of simulated workers. It shows each warning, and passes every line on to structlog."""
 
     def warning(self, event: str, **fields: Any) -> None:
-        show_warning(event, fields)
+        if event != FAILED_TRY_EVENT:
+            show_warning(event, fields)
         structlog.get_logger(LOGGER_NAME).warning(event, **fields)
 
     def __getattr__(self, name: str) -> Any:

@@ -7,6 +7,8 @@ from typing import Any, Final
 from tq.model.views import AttemptError
 from tq.worker.attempts.state import AttemptState
 
+FAILED_TRY_EVENT: Final = "step failed and will be tried again"
+
 _advised_types: Final[set[str]] = set()
 
 
@@ -55,7 +57,7 @@ def warn_unreadable_value(context: AttemptState, name: str, error: Exception) ->
 def warn_failed_try(context: AttemptState, name: str, tries: int, error: AttemptError, backoff_ms: int) -> None:
     """Log the error of a step that will be tried again, because the task function never sees that error."""
     _get_log().warning(
-        "step failed and will be tried again",
+        FAILED_TRY_EVENT,
         id=context.id,
         type=context.type,
         step=name,
