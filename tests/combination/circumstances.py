@@ -35,7 +35,8 @@ CIRCUMSTANCES: dict[str, dict] = {
     "trio":                         on("trio"),
     "asyncio":                      on("asyncio"),
     "child-process":                on("def", broker="real"),
-    "plain-task":                   {"decorator": "task"},
+    "plain-task":                   {"decorator": "task", "edition": 2026},
+    "first-edition":                {"edition": 2026},
     "no-first-step":                {"has_first_step": False},
     "slow-children":                simulated(has_slow_children=True),
 
@@ -90,7 +91,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "outbox":                       simulated(has_outbox=True),
     "hook":                         {"has_hook": True},
     "second-app":                   simulated(has_second_app=True),
-    "wait-for-cleanup":             {"decorator": "durable_task", "waits_for_cleanup": True},
+    "wait-for-cleanup":             {"decorator": "durable_task", "waits_for_cleanup": True, "edition": 2026},
 }  # fmt: skip
 
 

@@ -39,8 +39,10 @@ class Program:
         app_codec, task_codec, child_codec = (
             codec and codec(triggers) for codec in (setup.app_codec, setup.task_codec, setup.child_codec)
         )
-        self.app = App(codec=app_codec)
-        self.apps = [self.app, App(codec=OfSecondApp(triggers))] if setup.has_second_app else [self.app]
+        self.app = App(edition=setup.edition, codec=app_codec)
+        self.apps = [self.app]
+        if setup.has_second_app:
+            self.apps.append(App(edition=setup.edition, codec=OfSecondApp(triggers)))
         self.library = build_library(self.apps[-1], setup, release, self.journal, child_codec)
         self.deployed = self.app.signal("deployed")
         self._begin = as_step(begin, setup)
@@ -63,7 +65,7 @@ class Program:
         options = {"name": MAIN, "queue": MAIN, "give_up_on": NeedsOperator, "retry": Retry(backoff_base=0.1)}
         options |= {"codec": codec} if codec else {}
         options |= {"executor": "process"} if setup.broker == "real" else {}
-        options |= {"runtime": "asyncio"} if setup.runtime == "asyncio" else {}
+        options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}
         options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
         return getattr(self.app, setup.decorator)(**options)(in_thread if setup.runtime == "def" else on_loop)
 

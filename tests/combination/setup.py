@@ -33,6 +33,7 @@ class Setup:
     """
 
     broker: Literal["simulated", "real"] = "simulated"
+    edition: int = 2027
     runtime: Literal["def", "trio", "asyncio"] = "def"
     decorator: Literal["durable_task", "task"] = "durable_task"
     waits_for_cleanup: bool = False

@@ -13,6 +13,7 @@ from tests.combination.setup import Setup
 from tests.combination.triggers import Triggers
 from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
+from tq.model.cleanup_rows import read_children
 from tq.model.value_record import find_write
 from tq.protocol.messages import Remember
 from tq.testing import MemoryBroker, memory_broker
@@ -26,8 +27,8 @@ SLOTS = 20
 class TriggeredCrashes(CrashInjector):
     """Kills a worker before each write of the task that the triggers choose.
 
-    After a crash, it lets writes through until one is not a stored value. Values do not reset the task's crash count,
-    so the task would otherwise become dead.
+    After a crash, it lets writes through until one is progress. Stored values and the records of awaited children do
+    not reset the task's crash count, so the task would otherwise become dead.
     """
 
     def __init__(self, triggers: Triggers) -> None:
@@ -39,7 +40,7 @@ class TriggeredCrashes(CrashInjector):
         before = self.count
         writes = [message for message in messages if self._concerns_task(message)]
         super().count_writes(writes)
-        if self.count == before or (self._has_just_crashed and all(map(_has_only_values, writes))):
+        if self.count == before or (self._has_just_crashed and all(map(_lacks_progress, writes))):
             return False
         self._has_just_crashed = self._triggers.is_due("write") and not self._has_just_crashed
         return self._has_just_crashed
@@ -48,8 +49,10 @@ class TriggeredCrashes(CrashInjector):
         return any(item[0] == self.task_id for item in getattr(message, "items", ()))
 
 
-def _has_only_values(message) -> bool:
-    return isinstance(message, Remember) and all(find_write(row) for _id, _fence, _number, row, *_ in message.items)
+def _lacks_progress(message) -> bool:
+    return isinstance(message, Remember) and all(
+        find_write(row) or read_children(row) for _id, _fence, _number, row, *_ in message.items
+    )
 
 
 class SimulatedStage:

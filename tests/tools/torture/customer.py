@@ -41,8 +41,9 @@ class Customer:
         if self._rng.random() < 0.2:
             self._answers.give(self._client, promise, lambda text: orders.delivered.complete(order, text))
         retry = orders.RETRY if plan != FRAIL else Retry(max_attempts=1)
+        sellers = orders.SELLERS if plan != FRAIL and self._rng.random() < 0.75 else orders.RETRIABLE_SELLERS
         try:
-            self._rng.choice(orders.SELLERS).options(id=id, retry=retry).submit(order, plan)
+            self._rng.choice(sellers).options(id=id, retry=retry).submit(order, plan)
         except TqError:
             return  # The outcome is unknown.
         orders.LEDGER.write("accepted", order=order)

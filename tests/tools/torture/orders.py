@@ -26,7 +26,7 @@ RNG = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
 # Short delays make most waits suspend the task and finish in a later run.
 side_channel.SUSPEND_AFTER_MS = RNG.choice((0, 100, 1_000))
 
-app = App()
+app = App(edition=2027)
 allowed = app.promise("allowed", str, queue=ANSWERS)
 delivered = app.promise("delivered", str, queue=ANSWERS)
 
@@ -153,9 +153,16 @@ def sell_here(order: str, plan: str) -> list[str]:
     return [token, receipt, approval, signature]
 
 
-SELLERS: Final[tuple[Any, ...]] = (
-    app.task(name="sell-trio", queue=ORDERS, retry=RETRY)(sell),
-    app.task(name="sell-asyncio", queue=ORDERS, retry=RETRY, runtime="asyncio")(sell),
-    app.task(name="sell-thread", queue=ORDERS, retry=RETRY)(sell_here),
-    app.task(name="sell-process", queue=ORDERS, retry=RETRY, executor="process")(sell_here),
-)
+def declare_sellers(prefix: str, **options: Any) -> tuple[Any, ...]:
+    options |= {"queue": ORDERS, "retry": RETRY}
+    return (
+        app.durable_task(name=f"{prefix}-trio", runtime="trio", **options)(sell),
+        app.durable_task(name=f"{prefix}-asyncio", **options)(sell),
+        app.durable_task(name=f"{prefix}-thread", **options)(sell_here),
+        app.durable_task(name=f"{prefix}-process", executor="process", **options)(sell_here),
+    )
+
+
+SELLERS: Final = declare_sellers("sell")
+RETRIABLE_SELLERS: Final = declare_sellers("resell", wait_for_cleanup=False)
+"""Their orders can be retried after they have failed, because their compensations wait for a day."""
