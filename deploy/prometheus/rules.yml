@@ -191,6 +191,30 @@ groups:
           summary: "{{ $value }} slots of worker {{ $labels.instance }} are occupied by handlers that did not stop"
           description: Restart the worker. Give the task's blocking calls a timeout, or run it with `executor="process"`.
 
+      - alert: TqOutboxStalled # every worker with --outbox reports the same table
+        expr: max by (job) (tq_outbox_oldest_row_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A committed task has waited in the outbox for {{ $value | humanizeDuration }}"
+          description: Run `tq doctor --outbox DATABASE`. The log of a worker with --outbox has the reason.
+
+      - alert: TqOutboxUnreadable
+        expr: tq_outbox_readable == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker {{ $labels.instance }} cannot read the outbox, so it relays no tasks"
+          description: The worker's log has the reason. Check the database, its address and the outbox tables.
+
+      - alert: TqOutboxRowsRejected
+        expr: max by (job) (tq_outbox_rejected_rows) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} committed tasks were rejected and stay in the outbox"
+          description: Run `tq outbox DATABASE --status` to see the errors, and retry or drop the rows.
+
       - alert: TqAttemptsFail
         expr: >
           sum by (job, queue, type) (rate(tq_worker_attempts_total{outcome=~"failed|crashed|timed_out"}[5m]))

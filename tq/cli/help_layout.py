@@ -67,7 +67,20 @@ def _write_parameters(command: Any, context: Any, formatter: Any) -> None:
 
 
 class Command(TyperCommand):
-    """A command whose help lists filter and connection options in their own sections."""
+    """A command whose help lists filter and connection options in their own sections.
+
+    An option whose metavar is in brackets may be given without a value, and then has the empty string.
+    """
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # Typer does not support options with an optional value.
+        names = {name for param in self.params if (param.metavar or "").startswith("[") for name in param.opts}
+        names = {name for name in names if name.startswith("--")}  # Optional arguments have brackets too.
+        following = [*args[1:], "-"]
+        args = [
+            f"{arg}=" if arg in names and after[:1] == "-" else arg for arg, after in zip(args, following, strict=False)
+        ]
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         _write_parameters(self, ctx, formatter)

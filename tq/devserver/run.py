@@ -25,6 +25,7 @@ from tq.devserver.brokers import HOST, DevBrokers, NodeAddresses, PortReservatio
 from tq.devserver.parent_watch import TEMPORARY_DIRECTORY_VARIABLE
 from tq.devserver.subprocesses import EXIT_FAILED, PrintLine, Subprocess
 from tq.errors import ConfigError
+from tq.util.app_loading import IS_DEV_VARIABLE
 
 __all__ = ["DevOptions", "Hooks", "NodeAddresses", "control_node", "main"]
 
@@ -47,6 +48,7 @@ class DevOptions:
         nodes: The number of brokers.
         metrics: The metrics addresses, like ``listen``.
         web: The web UI addresses, like ``listen``.
+        outbox: The worker's ``--outbox`` option, which may be empty, or None to omit it.
     """
 
     module: str = SAMPLES_MODULE
@@ -60,6 +62,7 @@ class DevOptions:
     metrics: str | None = None
     web: str | None = None
     log_format: str = "text"
+    outbox: str | None = attrs.field(default=None, repr=False)
 
 
 @attrs.frozen
@@ -160,9 +163,8 @@ async def _serve(
     # A cluster's startup logs are too verbose at the info level.
     log_level = "warning" if options.nodes > 1 and options.log_level == "info" else options.log_level
     brokers = DevBrokers(nodes, directory, {**environ, **temporary}, log_level, print_line, on_exit)
-    worker = Subprocess(
-        "worker", worker_command(options, nodes), {**environ, "PYTHONUNBUFFERED": "1"}, on_exit, print_line
-    )
+    worker_environ = {**environ, "PYTHONUNBUFFERED": "1", IS_DEV_VARIABLE: "1"}
+    worker = Subprocess("worker", worker_command(options, nodes), worker_environ, on_exit, print_line)
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_handle_signals, signals, shutdown, worker, brokers)
@@ -218,6 +220,8 @@ def worker_command(options: DevOptions, nodes: Sequence[NodeAddresses]) -> list[
     ]  # fmt: skip
     if options.queues is not None:
         command += ["--queues", options.queues]
+    if options.outbox is not None:
+        command.append(f"--outbox={options.outbox}")
     if options.log_format != "text":
         command += ["--log-format", options.log_format]
     return [*command, "--reload"] if options.reload else command

@@ -35,6 +35,7 @@ from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.log import configure_logging, warn_missing_capability
 from tq.worker.logger import get_log, pinned_logger
+from tq.worker.outbox_relay import RelayFactory
 from tq.worker.process_state.fatal_signals import print_stack_on_crash
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.image_volume import warn_about_code_in_volume
@@ -64,6 +65,7 @@ class WorkerOptions:
         metrics_address: The ``HOST:PORT`` on which to serve Prometheus metrics, or None.
         blocked_ms_max: Restart when an event loop has been blocked for this long. 0 disables that.
         allows_replacement: Whether a second process may load the app while tasks delay a restart.
+        open_relay: Creates the outbox relay, if the worker may have one.
     """
 
     module: str
@@ -83,6 +85,7 @@ class WorkerOptions:
     metrics_address: str | None = None
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT
     allows_replacement: bool = True
+    open_relay: RelayFactory | None = attrs.field(default=None, repr=False)
 
     @property
     def overrides(self) -> ConnectionOverrides:
@@ -246,8 +249,27 @@ def run_once(
     # The objects loaded so far live as long as the process, so the garbage collector can skip them.
     _freeze_garbage()
     # Trio normally runs ready tasks in random order, but durable tasks need the same order when they are replayed.
-    with fifo_scheduling(), blame_green_patches():
+    with _run_relay(options, loaded, metrics), fifo_scheduling(), blame_green_patches():
         return trio.run(worker.serve)
+
+
+@contextmanager
+def _run_relay(options: WorkerOptions, loaded: LoadedApp, metrics: MetricsServer | None) -> Iterator[None]:
+    """Run the outbox relay, if any, until the worker has drained, because its last tasks may write to the outbox.
+
+    Enter this after the app is open, because a Celery app forks then, which is unsafe with threads.
+    """
+    relay = options.open_relay and options.open_relay(loaded.app, _connection_arguments(options, loaded.app))
+    if relay is None:
+        yield
+        return
+    if metrics is not None:
+        metrics.relay = relay
+    relay.start()
+    try:
+        yield
+    finally:
+        relay.close()
 
 
 def keep_app_open(app: Any) -> None:
@@ -263,13 +285,18 @@ def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> Con
     and TLS arguments.
     """
     app = loaded.app
+    if app is not None:
+        options.overrides.apply(app)
+        app.brokers = app.brokers or options.brokers
+    return ConnectionOptions(**_connection_arguments(options, app))
+
+
+def _connection_arguments(options: WorkerOptions, app: Any) -> dict[str, Any]:
+    """Return the arguments for a connection to the worker's cluster, once the options have been applied to ``app``."""
     if app is None:
-        return ConnectionOptions(options.brokers, **options.access)
-    options.overrides.apply(app)
-    app.brokers = app.brokers or options.brokers
-    access = getattr(app, "access", options.access)
+        return {"brokers": options.brokers, **options.access}
     # ``pins`` records which cluster the app reached first. Sharing it keeps the worker on that same cluster.
-    return ConnectionOptions(app.brokers, **access, pins=getattr(app, "pins", None))
+    return {"brokers": app.brokers, **getattr(app, "access", options.access), "pins": getattr(app, "pins", None)}
 
 
 def _freeze_garbage() -> None:

@@ -271,6 +271,24 @@ tests:
           - {labels: '{alertname="TqWorkerNotReady", instance="no-heartbeats"}', value: 1}
           - {labels: '{alertname="TqWorkerBlocked", instance="restarted"}', value: 1}
 
+  - name: outboxes that are stalled, unreadable or merely busy
+    interval: 15s
+    input_series:
+      - {series: 'tq_outbox_oldest_row_seconds{job="stalled", instance="a"}', values: "0+15x60"}
+      - {series: 'tq_outbox_oldest_row_seconds{job="stalled", instance="b"}', values: "0+15x60"}
+      - {series: 'tq_outbox_oldest_row_seconds{job="long-transaction", instance="c"}', values: "0x50 300 0x9"}
+      - {series: 'tq_outbox_readable{job="no-database", instance="d"}', values: "0x60"}
+      - {series: 'tq_outbox_readable{job="starting", instance="e"}', values: "1x50 0 1x9"}
+      - {series: 'tq_outbox_rejected_rows{job="rejected", instance="f"}', values: "2x60"}
+      - {series: 'tq_outbox_rejected_rows{job="stalled", instance="a"}', values: "0x60"}
+    promql_expr_test:
+      - eval_time: 13m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqOutboxStalled", job="stalled"}', value: 1}
+          - {labels: '{alertname="TqOutboxUnreadable", job="no-database"}', value: 1}
+          - {labels: '{alertname="TqOutboxRowsRejected", job="rejected"}', value: 1}
+
   - name: one task type fails often and another rarely
     interval: 15s
     input_series:

@@ -21,6 +21,7 @@ from tests.integration.cluster.processes import eventually
 from tests.system.hosts.cluster import Cluster
 from tests.system.hosts.network import Network, skip_reason
 from tq import Client
+from tq.contrib.outbox import create_tables
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PANELS = json.loads((DEPLOY / "grafana" / "tq.json").read_text())["panels"]
@@ -89,7 +90,9 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("prometheus")
     with Network(folder) as network:
-        cluster = Cluster(network, folder)
+        outbox = f"sqlite:///{folder}/outbox.db"
+        create_tables(outbox)
+        cluster = Cluster(network, folder, worker_options=["--outbox", outbox])
         cluster.start()
         keys = folder / "keys"
         keys.mkdir()

@@ -28,7 +28,9 @@ class Cluster:
         brokers: The current host of each broker, by name.
     """
 
-    def __init__(self, network: Network, folder: Path, more_config: str = "") -> None:
+    def __init__(
+        self, network: Network, folder: Path, more_config: str = "", worker_options: Sequence[str] = ()
+    ) -> None:
         self._network = network
         self._settings = init(folder / "settings", BROKERS)
         for file in self._settings.glob("*/broker.toml"):
@@ -43,7 +45,9 @@ class Cluster:
             self._set_up(name)
         self.client, worker = network.host("client"), network.host("worker")
         self._worker = worker.process(
-            "worker", [*TQ_COMMAND, "worker", "tq.samples", "--metrics", "0.0.0.0:9191"], self._access()
+            "worker",
+            [*TQ_COMMAND, "worker", "tq.samples", "--metrics", "0.0.0.0:9191", *worker_options],
+            self._access(),
         )
 
     def _access(self) -> dict[str, str]:

@@ -78,6 +78,7 @@ def run(
     reload: Annotated[
         bool, typer.Option("--reload/--no-reload", help="Restart the worker when your code changes.")
     ] = True,
+    outbox: shared.RelayedOutbox = None,
     log_level: shared.LogLevel = "info",
     log_format: Annotated[
         str,
@@ -153,6 +154,10 @@ def run(
             "another directory",
             param_hint="--data",
         )
+    if outbox:
+        from tq.contrib.outbox.tables import open_database
+
+        open_database(outbox)  # Report an invalid address before anything starts. This does not connect.
 
     for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
         os.environ.pop(variable, None)  # The development brokers use neither API keys nor TLS.
@@ -169,6 +174,7 @@ def run(
         metrics=metrics,
         web=http,
         log_format=log_format,
+        outbox=outbox,
     )
     log_setup.configure("info", log_format)
     is_coloured = get_env(context).has_colour()

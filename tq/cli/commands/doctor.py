@@ -19,7 +19,7 @@ from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, 
 from tq.cli.commands.config import check_broker_files
 from tq.cli.console import print_message, sanitize
 from tq.cli.crash_check import check_crashes
-from tq.cli.options import completion
+from tq.cli.options import completion, shared
 from tq.cli.output import render
 from tq.cli.provisioning.file_owner import as_owner
 from tq.cli.provisioning.node_access import use_node_credentials
@@ -67,13 +67,15 @@ def doctor(
             "the node's broker first.",
         ),
     ] = False,
+    outbox: shared.InspectedOutbox = None,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Diagnose problems with a node and its cluster, and suggest how to fix them.
 
     The node checks (with --config) cover the configuration, certificates, resource limits, disk space, disk sync speed
     and log corruption. They work even if the broker is stopped. The cluster checks cover unreachable or lagging nodes,
-    clocks, disks and versions, and whether retention will outgrow a disk.
+    clocks, disks and versions, and whether retention will outgrow a disk. With --outbox, the command also reports a
+    stalled outbox and rejected rows.
 
     The exit code is 1 if the command finds a problem.
 
@@ -101,6 +103,8 @@ def doctor(
         for address in (common.brokers or "").split(","):
             with connect(context, attrs.evolve(common, brokers=address or None)) as client:
                 findings += _check_cluster(client, node_id, check_address)
+    if outbox is not None:
+        findings += _check_outbox(outbox)
     problem_count = sum(1 for row in findings if row["state"] == PROBLEM_STATE)
     if common.output is Format.TABLE:
         for row in findings:
@@ -222,6 +226,17 @@ def _check_cluster(
     yield from _check_schedules(client)
     yield from _check_limits(client)
     yield from _check_declarations(client)
+
+
+def _check_outbox(option: str) -> list[Row]:
+    from tq.contrib.outbox.diagnosis import check_outbox
+    from tq.contrib.outbox.tables import open_named_database
+
+    try:
+        findings = check_outbox(open_named_database(option))
+    except ConfigError as error:
+        return [_build_finding(None, "outbox", error.message, is_problem=True)]
+    return [_build_finding(None, "outbox", item.text, is_problem=item.is_problem) for item in findings]
 
 
 def _check_retention(client: Client, status: ClusterStatus) -> Iterator[Row]:

@@ -10,9 +10,9 @@ import typer
 from tq.cli import times
 from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, hyphenate_ids, reports_errors
 from tq.cli.console import escape_line, sanitize, wrap_text
-from tq.cli.options import filters
+from tq.cli.options import filters, shared
 from tq.cli.output import groups, render
-from tq.errors import BrokerUnavailable, NotLeader
+from tq.errors import BrokerUnavailable, NotFound, NotLeader
 from tq.model.divergence import Cause
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.views import AttemptError
@@ -20,6 +20,7 @@ from tq.observability.task_advice import suggest_fixes, suggest_for_cleanup
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
+    from tq.contrib.outbox.diagnosis import OutboxTask
 
 
 def register(app: typer.Typer) -> None:
@@ -27,19 +28,36 @@ def register(app: typer.Typer) -> None:
 
 
 @reports_errors
-def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+def explain(
+    context: typer.Context,
+    id: filters.Id,
+    outbox: shared.InspectedOutbox = None,
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
     """Explain why a task is in its current state, show its history, and suggest what to do next.
 
     If the state is due to another task, such as a child that this task awaits or a parent that was cancelled, the
-    output follows those links to the cause.
+    output follows those links to the cause. The brokers cannot see a task that is still in an outbox, so pass
+    --outbox to look for it there.
 
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     from tq.client.causes import describe_cause, find_subject  # Deferred, so that the CLI starts quickly.
 
     env = get_env(context)
+    # The outbox is read first, so that a task that a relay sends in the meantime is not missed in both places.
+    unsent = None if outbox is None else _find_in_outbox(outbox, id)
     with connect(context, common) as client:
-        explanation = client.explain(filters.resolve_id(client, id))
+        try:
+            explanation = client.explain(filters.resolve_id(client, id))
+        except (NotFound, BrokerUnavailable) as error:
+            if unsent is not None:
+                _print_unsent(env, common, unsent, error)
+                return
+            if outbox is None and isinstance(error, NotFound) and not error.detail.get("purged"):
+                hint = "If it was submitted through an outbox, add `--outbox DATABASE`"
+                raise NotFound(f"{error.message.removesuffix('.')}. {hint}", detail=error.detail) from error
+            raise
         facts: ExplainFacts = render.to_json(explanation.facts)
         causes, subject = explanation.causes, render.to_json(find_subject(explanation).facts)
         next_steps = suggest_next_steps(subject, _fetch_workers(client, subject))
@@ -70,6 +88,25 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
         render.print_wrapped(env, f"next: {escape_line(text)}", 6)
     if common.verbose:
         render.print_record(env, common.output, {name: value for name, value in facts.items() if name != "history"})
+
+
+def _find_in_outbox(option: str, id: str) -> OutboxTask | None:
+    from tq.contrib.outbox.diagnosis import find_task
+    from tq.contrib.outbox.tables import open_named_database
+
+    return find_task(open_named_database(option), filters.parse_id_digits(id))
+
+
+def _print_unsent(env: CliEnv, common: CommonOptions, task: OutboxTask, error: NotFound | BrokerUnavailable) -> None:
+    """Explain a task that is in the outbox. ``error`` is the brokers' response to the request for that task."""
+    next_steps = [task.advice] if isinstance(error, NotFound) else [f"check the brokers: {error.message}", task.advice]
+    if common.output is not Format.TABLE:
+        facts = {"outbox_row": task.row, "type": task.type, "queue": task.queue, "is_rejected": task.is_rejected}
+        render.print_document({"why": task.why, "next": next_steps, "facts": facts, "causes": []}, common.output)
+        return
+    render.print_wrapped(env, task.why, 2)
+    for text in next_steps:
+        render.print_wrapped(env, f"next: {escape_line(text)}", 6)
 
 
 def _format_call(facts: ExplainFacts) -> str:

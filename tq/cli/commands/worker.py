@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -16,6 +17,7 @@ from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, shared
 from tq.cli.startup import permanent_imports
+from tq.util.app_loading import IS_DEV_VARIABLE
 
 
 def register(app: typer.Typer) -> None:
@@ -109,6 +111,7 @@ def run(
             "selects a free port. Defaults to TQ_WORKER_METRICS.",
         ),
     ] = None,
+    outbox: shared.RelayedOutbox = None,
     log_level: shared.LogLevel = "info",
     log_format: shared.LogFormat = "text",
 ) -> None:
@@ -161,8 +164,21 @@ def run(
         allows_replacement=not no_replacement,
         metrics_address=metrics or None,
         blocked_ms_max=math.ceil((times.parse_duration("--max-blocked", max_blocked) or 0) * 1000),
+        open_relay=_prepare_relay(outbox),
     )
     raise typer.Exit(main(options))
+
+
+def _prepare_relay(option: str | None) -> Callable[..., Any] | None:
+    """Return the factory of the worker's outbox relay. Under ``tq dev``, the app's edition may ask for one."""
+    if option is None and not os.environ.get(IS_DEV_VARIABLE):
+        return None
+    from tq.contrib.outbox.tables import open_database
+    from tq.contrib.outbox.worker_relay import open_worker_relay
+
+    if option:
+        open_database(option)  # Report an invalid address before the slow import of the app. This does not connect.
+    return partial(open_worker_relay, option)
 
 
 def _export_access_options(access: Mapping[str, Any]) -> None:

@@ -277,6 +277,17 @@ def strip_id(text: str) -> str:
     return text.strip(" \t\r\n\xa0\"'`,;()[]{}<>“”‘’")
 
 
+def parse_id_digits(text: str) -> str:
+    """Return the hexadecimal digits of a task ID or ID prefix. Raises ``BadParameter`` if ``text`` is malformed."""
+    text = strip_id(text)
+    digits = text.replace("-", "").lower()
+    if not PREFIX.fullmatch(digits) or len(digits) > ID_DIGITS:
+        raise typer.BadParameter(
+            f"{text!r} is not a task ID. Use a UUID, or a prefix of at least {PREFIX_DIGITS_MIN} hexadecimal digits"
+        )
+    return digits
+
+
 def resolve_id(client: Client, text: str) -> str:
     """Expand a unique ID prefix to a full task ID. A full ID is returned without a lookup.
 
@@ -284,12 +295,7 @@ def resolve_id(client: Client, text: str) -> str:
     candidates if several match.
     """
     text = strip_id(text)
-    digits = text.replace("-", "").lower()
-    if not PREFIX.fullmatch(digits) or len(digits) > ID_DIGITS:
-        raise typer.BadParameter(
-            f"{text!r} is not a task ID. Use a UUID, or a prefix of at least {PREFIX_DIGITS_MIN} hexadecimal digits"
-        )
-    if len(digits) == ID_DIGITS:
+    if len(parse_id_digits(text)) == ID_DIGITS:
         return text
     matches = client.list(id_prefix=text, limit=AMBIGUOUS_SHOWN_MAX + 1).tasks
     if len(matches) > 1:

@@ -73,3 +73,21 @@ TaskPayload = Annotated[
         "or - for standard input.",
     ),
 ]
+RelayedOutbox = Annotated[
+    str | None,
+    typer.Option(
+        "--outbox",
+        metavar="[DATABASE]",
+        help="Also relay the tasks in this database's outbox: postgresql://USER@HOST/NAME or sqlite:///FILE. Without "
+        "a value, use a Django project's TQ_OUTBOX database, or else DATABASE_URL.",
+    ),
+]
+InspectedOutbox = Annotated[
+    str | None,
+    typer.Option(
+        "--outbox",
+        metavar="[DATABASE]",
+        help="Also look into this database's outbox: postgresql://USER@HOST/NAME or sqlite:///FILE. Without a value, "
+        "use DATABASE_URL.",
+    ),
+]

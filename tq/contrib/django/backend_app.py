@@ -23,6 +23,8 @@ from tq.contrib.django.connections import Connections
 from tq.contrib.django.definition import DjangoDefinition, DjangoInvoker
 from tq.contrib.django.framework import base, framework
 from tq.contrib.django.late_signals import LateSignals
+from tq.contrib.django.outbox import get_outbox_alias
+from tq.contrib.django.outbox_relay import DjangoDatabase
 from tq.contrib.django.real_broker_warning import warn_if_testing
 from tq.contrib.django.relay_watch import watch_relay
 from tq.contrib.django.task_encoding import UNMATCHED_CALL_HEADER, build_submit_options
@@ -200,6 +202,11 @@ class DjangoApp(App):
         watch_relay()
         self._warn_about_ineffective_declarations()
         return settings
+
+    def open_worker_outbox(self, *, is_requested: bool, is_dev: bool) -> DjangoDatabase | None:
+        """Return the database whose outbox this worker relays, or None. ``is_requested`` stands for ``--outbox``."""
+        is_implied = is_dev and self._edition.dev_relays_outbox and get_outbox_alias() is not None
+        return DjangoDatabase() if is_requested or is_implied else None
 
     def _warn_about_ineffective_declarations(self) -> None:
         imported = [task for _path, task in discovery.find_globals(ModuleLevelTask)]

@@ -43,8 +43,8 @@ class RelayWatch:
         if previous == self._previous and not is_leased and oldest_row not in (None, self._reported_row):
             self._reported_row = oldest_row
             log.warning(
-                "tq: tasks are waiting in the outbox, and no relay is sending them. Start a relay with "
-                "`manage.py tq_outbox`. If one is running, check its log."
+                "tq: tasks are waiting in the outbox, and no relay is sending them. Start this worker with "
+                "`--outbox`, or run `manage.py tq_outbox`. If a relay is running, check its log."
             )
 
     def run(self, interval_s: float) -> None:

@@ -7,8 +7,8 @@ with outbox(connection):
     charge.submit(order=7)
 ```
 
-A relay sends the committed rows to the brokers. Run ``tq outbox postgresql://...``, or use ``with Relay(url, app):`` in
-one of your own processes.
+A relay sends the committed rows to the brokers. Start your workers with ``--outbox postgresql://...``, run
+``tq outbox postgresql://...``, or use ``with Relay(url, app):`` in one of your own processes.
 
 The connection must be the one that holds the transaction: a ``sqlite3``, psycopg or Django connection, or a SQLAlchemy
 session or connection. In Django, the ``TQ_OUTBOX`` setting makes the block unnecessary.

@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-from tq.contrib.outbox.database import Backlog, Database, measure_backlog, use_database
+from tq.contrib.outbox.database import Backlog, Database, count_rejected, measure_backlog, use_database
 from tq.contrib.outbox.destinations import split_type
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import Relay, log
@@ -56,12 +56,14 @@ class OutboxStatus:
     rows: list[RejectedRow]
     relay: str | None
 
+    @property
+    def backlog(self) -> Backlog:
+        return Backlog(self.waiting, self.oldest)
+
     def format(self) -> str:
         """Return the status as text: a summary line, and then one line for each listed row that was rejected."""
         relay_note = f". Active relay: {self.relay}" if self.relay else ""
-        # ``waiting`` counts the unsent rows, ``oldest`` is the age of the oldest in seconds, and ``refused`` counts the
-        # rejected rows.
-        lines = [f"{Backlog(self.waiting, self.oldest)}, {self.refused:,} rejected{relay_note}"]
+        lines = [f"{self.backlog}, {self.refused:,} rejected{relay_note}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
         if self.relay is None and self.oldest * 1000 > LEASE_MS:
             lines.append(
@@ -105,7 +107,7 @@ def read_status(database: Database) -> OutboxStatus:
     """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
     with use_database(database), database.read_only():
         backlog = measure_backlog(database)
-        ((rejected_count,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
+        rejected_count = count_rejected(database)
         rows = database.run(
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
             f"ORDER BY seq LIMIT {SHOWN_MAX}"

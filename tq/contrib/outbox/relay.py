@@ -14,7 +14,8 @@ IDs, so the brokers recognize the duplicates.
 
 Two alternatives were rejected. Locking rows while they are sent keeps a transaction open during a broker outage, which
 blocks VACUUM, and relays that share rows lose their order. Waking the relay with NOTIFY takes a server-wide lock in
-each of the application's commits and rules out two-phase commit, so the relay polls.
+each of the application's commits and rules out two-phase commit, so the relay polls. It polls fastest just after it
+has sent rows, and slows down gradually while it finds none.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import threading
 import traceback
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 import attrs
 
@@ -61,11 +62,14 @@ from tq.errors import (
     ProtocolError,
     StaleFence,
     TqError,
+    Unauthenticated,
     Unsupported,
 )
 from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.system import RealClock, RealRandom
 from tq.util.seconds import Seconds, as_seconds
+
+T = TypeVar("T")
 
 log = logging.getLogger("tq.outbox")
 
@@ -75,6 +79,9 @@ SEND_TIMEOUT_S: Final = 5.0
 """The timeout of one broker request. It is shorter than the lease."""
 POSTGRESQL_POLL_S: Final = 0.25
 """The longest polling interval on PostgreSQL, where programs rely on prompt delivery whatever ``every`` is."""
+BUSY_POLL_S: Final = 0.01
+QUIET_POLL_FRACTION: Final = 0.04
+"""The polling interval as a fraction of the time since the relay last sent a row. It is at least ``BUSY_POLL_S``."""
 HANDOVER_POLL_S: Final = 0.1
 """The longest polling interval while a relay waits for the lease that it has requested."""
 RETRY_S: Final = 1.0
@@ -106,7 +113,8 @@ class Relay:
     Args:
         database: ``postgresql://...`` or ``sqlite:///...``.
         to: the ``App`` or ``Client`` whose brokers receive the tasks.
-        every: the polling interval in seconds. PostgreSQL is polled at least four times a second.
+        every: the polling interval of an idle relay, in seconds. PostgreSQL is polled at least four times a second. A
+            relay that has just sent rows polls more often.
 
     Raises:
         ConfigError: an argument is invalid, or no PostgreSQL driver is installed.
@@ -138,7 +146,9 @@ class Relay:
         self._rejected: dict[int, str] = {}
         # Rows that certainly did not reach the brokers, so their `sent_ms` must be cleared.
         self._certainly_unsent: list[Row] = []
-        self._full_queues: dict[str, int] = {}  # full queues, and until when they are skipped
+        self._skipped_queues: dict[str, int] = {}  # Until when each queue is skipped, usually because it is full.
+        self._skipped_rows: dict[int, int] = {}  # Until when single rows are left to other relays, by row number.
+        self._last_sent_ms: int | None = None  # The monotonic time of the last batch that settled a row.
         # For how long each queue is skipped the next time that it is full.
         self._queue_backoff_ms: dict[str, int] = {}
         self._destinations = Destinations()  # Checks whether the broker addresses in a row belong to this cluster.
@@ -214,15 +224,21 @@ class Relay:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._stop_and_wait(STOP_S)
+
+    def _stop_and_wait(self, timeout_s: float) -> bool:
+        """Stop the relay's thread, and return whether it has ended in time."""
         self.stop()
         if self._thread is not None:
-            self._thread.join(STOP_S)
+            self._thread.join(timeout_s)
             if self._thread.is_alive():
                 log.warning(
                     "the database or the brokers did not respond within %g s of the shutdown. The next relay will "
                     "send the remaining rows",
-                    STOP_S,
+                    timeout_s,
                 )
+                return False
+        return True
 
     def send(self) -> int:
         """Send every row that can be sent now, for tests and scripts. Return how many rows were sent or rejected.
@@ -273,6 +289,7 @@ class Relay:
         # Assume a failure. The flag is cleared below if nothing is raised.
         was_failing, self._is_failing = self._is_failing, True
         try:
+            self._observe()
             if self._broker_failures:
                 # Use a cheap request to check that the brokers are back, before any row is marked as possibly sent.
                 _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S)
@@ -309,8 +326,20 @@ class Relay:
             log.info("outbox relay recovered")
             self._logged_ms.clear()
         if settled_count is not None:  # A batch was sent, so more rows may be waiting.
+            if settled_count:
+                self._last_sent_ms = self._clock.monotonic_ms()
             return 0
-        return min(self._poll_interval_s, HANDOVER_POLL_S) if is_waiting_for_lease else self._poll_interval_s
+        return min(self._choose_pause_s(), HANDOVER_POLL_S) if is_waiting_for_lease else self._choose_pause_s()
+
+    def _choose_pause_s(self) -> float:
+        """Return the time until the next poll. The more recently the relay sent a row, the sooner it expects one."""
+        if self._last_sent_ms is None:
+            return self._poll_interval_s
+        quiet_s = (self._clock.monotonic_ms() - self._last_sent_ms) / 1000
+        return min(self._poll_interval_s, max(BUSY_POLL_S, quiet_s * QUIET_POLL_FRACTION))
+
+    def _observe(self) -> None:
+        """Let a subclass read the database before each batch, also while the brokers are unavailable."""
 
     def _disconnect(self) -> None:
         """Close the database connection after an error, and discard the state that a database failover could
@@ -369,7 +398,7 @@ class Relay:
             now_ms = self._clock.wall_ms()
             column_values = self._mark_next(now_ms) if self._lease.acquire() else []
             if self._lease.is_held and not column_values:
-                self._lease.shorten()  # There is nothing to send, so let other relays take the lease soon.
+                self._rest()
         self._clear_outcomes()
         if not column_values:
             return None
@@ -379,18 +408,24 @@ class Relay:
         try:
             rows = self._skip_other_clusters(rows)
             self._send(self._resolve_expired(rows))
-        except TqError:
+        except TqError as error:
             with self._database.transaction():
                 self._store_outcomes()
+                if isinstance(error, PermissionDenied | Unauthenticated):  # Another relay may have a better key.
+                    self._lease.release()
             self._clear_outcomes()
             raise
         settled = len(self._delivered) + len(self._rejected)
         # No row was delivered or rejected, as when the tasks depend on tasks in later rows. Skip these rows' queues for
         # a while, like full queues, so that the next batch selects other rows.
         if not settled:
-            for row in rows:
-                self._full_queues.setdefault(row.queue, self._clock.wall_ms() + FULL_QUEUE_BACKOFF_MS)
+            for queue in {row.queue for row in rows if row.seq not in self._skipped_rows}:
+                self._skipped_queues.setdefault(queue, self._clock.wall_ms() + FULL_QUEUE_BACKOFF_MS)
         return settled
+
+    def _rest(self) -> None:
+        """Let other relays take the lease soon, because this one has nothing to send."""
+        self._lease.shorten()
 
     def _has_work(self) -> bool:
         """Return whether this relay could send a row now. The check does not write to the database.
@@ -402,10 +437,9 @@ class Relay:
         leaves a row unsent.
         """
         now_ms = self._clock.wall_ms()
-        self._full_queues = {queue: until_ms for queue, until_ms in self._full_queues.items() if until_ms > now_ms}
-        self._other_cluster_types = {
-            row_type: until_ms for row_type, until_ms in self._other_cluster_types.items() if until_ms > now_ms
-        }
+        self._skipped_queues = _without_expired(self._skipped_queues, now_ms)
+        self._skipped_rows = _without_expired(self._skipped_rows, now_ms)
+        self._other_cluster_types = _without_expired(self._other_cluster_types, now_ms)
         # Select when the oldest sendable row was first sent, or else when it was created.
         query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
         with self._database.read_only():
@@ -436,11 +470,12 @@ class Relay:
     def _build_sendable_condition(self) -> str:
         """Return the SQL condition that selects the outbox rows that this relay may send now.
 
-        It excludes rows that have an error, rows whose queue is full, and rows that are meant for another cluster.
+        It excludes rows that have an error, rows that are being skipped, and rows that are meant for another cluster.
         ``_list_skipped_values`` returns the values for its placeholders.
         """
-        skipped = {"queue": self._full_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
-        return "error IS NULL" + "".join(
+        skipped = {"queue": self._skipped_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
+        rows = f" AND seq NOT IN ({_join_numbers(self._skipped_rows)})" if self._skipped_rows else ""
+        return f"error IS NULL{rows}" + "".join(
             f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
         )
 
@@ -449,7 +484,7 @@ class Relay:
 
         Their order matches the placeholders of ``_build_sendable_condition``.
         """
-        return [*self._full_queues, *self._other_cluster_types]
+        return [*self._skipped_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
         """Update the outbox table with the outcome of the last batch, within the caller's transaction.
@@ -531,7 +566,7 @@ class Relay:
             ends = (n for n, row in enumerate(rows) if is_atomic_batch(row.data) or read_parent(row.type) != parent)
             count = max(1, next(ends, len(rows)))  # An atomic batch at the front is sent by itself.
             request_rows, rows = rows[:count], rows[count:]
-            self._send_request([row for row in request_rows if row.queue not in self._full_queues])
+            self._send_request([row for row in request_rows if row.queue not in self._skipped_queues])
 
     def _send_request(self, rows: list[Row]) -> None:
         """Submit these outbox rows in one request, and note the outcome of each.
@@ -559,10 +594,10 @@ class Relay:
                 self._send_request([attrs.evolve(row, type=without_parent(row.type)) for row in rows])
                 return
             if len(rows) == 1:
-                self._reject(rows[0].seq, rows[0].task, rows[0].type, error)
+                self._reject_row(rows[0], error)
                 return
             self._send_request(rows[: len(rows) // 2])
-            self._send_request([row for row in rows[len(rows) // 2 :] if row.queue not in self._full_queues])
+            self._send_request([row for row in rows[len(rows) // 2 :] if row.queue not in self._skipped_queues])
             return
         except TqError as error:
             if not is_outcome_unknown(error) and not isinstance(error, ProtocolError):
@@ -597,18 +632,22 @@ class Relay:
         if row.is_first_attempt and not is_outcome_unknown(error):
             self._certainly_unsent.append(row)
         # A missing dependency may be in a row that is waiting for a full queue. This row is then tried again later.
-        may_await_skipped_row = bool(self._full_queues) and error.detail.get("field") == "depends_on"
+        may_await_skipped_row = bool(self._skipped_queues) and error.detail.get("field") == "depends_on"
         if isinstance(error, Backpressure):
-            if row.queue not in self._full_queues:
+            if row.queue not in self._skipped_queues:
                 wait_ms = self._queue_backoff_ms.get(row.queue, FULL_QUEUE_BACKOFF_MS)
                 self._queue_backoff_ms[row.queue] = min(2 * wait_ms, FULL_QUEUE_BACKOFF_MS_MAX)
-                self._full_queues[row.queue] = self._clock.wall_ms() + wait_ms
+                self._skipped_queues[row.queue] = self._clock.wall_ms() + wait_ms
                 if self._should_log(f"queue {row.queue}"):
                     log.warning(
                         "queue %s is full, so its tasks wait in the outbox. Retrying", escape_unprintable(row.queue)
                     )
         elif not may_await_skipped_row:
-            self._reject(row.seq, row.task, row.type, error)
+            self._reject_row(row, error)
+
+    def _reject_row(self, row: Row, error: TqError) -> None:
+        """Handle a row that the brokers have rejected for a reason that waiting does not remove."""
+        self._reject(row.seq, row.task, row.type, error)
 
     def _reject(self, seq: int, task_id: object, type_column: object, error: TqError) -> None:
         """Log that the outbox row with the number ``seq`` cannot be delivered, and queue its error for storing.
@@ -681,6 +720,10 @@ def _build_row_condition(rows: Sequence[Row]) -> str:
     """
     times = sorted({row.created_ms for row in rows})
     return f"seq IN ({_join_numbers(row.seq for row in rows)}) AND created_ms IN ({_join_numbers(times)})"
+
+
+def _without_expired(skipped_until_ms: dict[T, int], now_ms: int) -> dict[T, int]:
+    return {key: until_ms for key, until_ms in skipped_until_ms.items() if until_ms > now_ms}
 
 
 def _join_numbers(numbers: Iterable[int]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sqlite3
 from typing import Final
@@ -74,6 +75,16 @@ def open_database(url: str) -> Database:
         f"unsupported database address {f'{kind}://...' if kind else quote_safely(url)}. Use postgresql://USER@HOST/NAME or "
         "sqlite:///FILE. In a Django project, run `manage.py tq_outbox`"
     )
+
+
+def open_named_database(option: str) -> Database:
+    """Return the database of the ``--outbox`` option, or that of ``DATABASE_URL`` if the option has no value."""
+    url = option or os.environ.get("DATABASE_URL")
+    if not url:
+        raise ConfigError(
+            "--outbox needs a database. Pass its URL, as in `--outbox postgresql://USER@HOST/NAME`, or set DATABASE_URL"
+        )
+    return open_database(url)
 
 
 def create_tables(url: str) -> None:

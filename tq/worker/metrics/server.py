@@ -21,9 +21,11 @@ from tq.protocol.addresses import format_address
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.logger import get_log
 from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
+from tq.worker.metrics.outbox_metrics import OutboxMetrics
 from tq.worker.metrics.process_files import ProcessFiles
 from tq.worker.metrics.scrape import Scrape
 from tq.worker.metrics.task_metrics import TaskMetrics, list_expected_labels
+from tq.worker.outbox_relay import OutboxRelay
 
 CONNECTIONS_MAX: Final = 8
 IO_TIMEOUT_S: Final = 5
@@ -66,6 +68,7 @@ class MetricsServer(socketserver.ThreadingTCPServer):
     Attributes:
         address: The address that the socket listens on, as ``HOST:PORT``.
         should_accept: Returns False while another of the worker's processes serves the same socket.
+        relay: The worker's outbox relay, if it has one. Set it before ``start``.
     """
 
     daemon_threads = True
@@ -73,6 +76,7 @@ class MetricsServer(socketserver.ThreadingTCPServer):
     def __init__(self, listener: socket.socket, directory: MetricsDirectory) -> None:
         """``directory`` is the one in which the worker's processes store the application's metrics."""
         self.should_accept: Callable[[], bool] = lambda: True
+        self.relay: OutboxRelay | None = None
         self._directory = directory
         self._files = ProcessFiles(directory.path)
         self._connections: list[socket.socket] = []  # The open connections, oldest first.
@@ -101,7 +105,8 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             )
         expected_labels = list_expected_labels(types, health.core.settings.queues, app)
         health.core.attempts.observer = tasks = TaskMetrics(health, expected_labels)
-        attributes = {"registry": Scrape([tasks, self._files], REGISTRY), "timeout": IO_TIMEOUT_S, "health": health}
+        collectors = [tasks, *([] if self.relay is None else [OutboxMetrics(self.relay)]), self._files]
+        attributes = {"registry": Scrape(collectors, REGISTRY), "timeout": IO_TIMEOUT_S, "health": health}
         self.RequestHandlerClass = type("Handler", (RequestHandler,), attributes)
         self._thread.start()
         self._file_thread.start()

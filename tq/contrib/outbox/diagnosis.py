@@ -1,0 +1,120 @@
+"""Looks into an outbox for ``tq doctor`` and ``tq explain``, because the brokers cannot see its rows."""
+
+from __future__ import annotations
+
+import threading
+from typing import Final, NamedTuple
+
+from tq.client.operations.outbox import check_data, unpack
+from tq.contrib.outbox.admin import OutboxStatus, read_status
+from tq.contrib.outbox.database import Database, use_database
+from tq.contrib.outbox.destinations import split_type
+from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS
+from tq.contrib.outbox.rows import escape_unprintable
+from tq.errors import Unsupported
+from tq.limits import ID_BYTES
+from tq.model.task_spec import parse
+from tq.system import RealClock
+from tq.util.quantities import pluralize
+from tq.util.time_format import format_duration
+
+WATCH_S: Final = 3.0
+"""How long the oldest row must stay to count as stalled. A row's age proves nothing, as it may have just committed."""
+WATCH_POLL_S: Final = 0.1
+TAKEOVER_S: Final = (LEASE_MS + HANDOVER_AFTER_MS) / 1000
+BATCHES_CHECKED_MAX: Final = 20
+START_RELAY: Final = "start a relay with `tq worker MODULE --outbox DATABASE`. If one is running, check its log"
+
+
+class Finding(NamedTuple):
+    text: str
+    is_problem: bool
+
+
+class OutboxTask(NamedTuple):
+    """A task in the outbox, with an explanation of why it is there and what to do next."""
+
+    row: int
+    type: str
+    queue: str
+    is_rejected: bool
+    why: str
+    advice: str
+
+
+def check_outbox(database: Database) -> list[Finding]:
+    """Report whether rows are being sent, and whether any were rejected. Raises ConfigError."""
+    is_moving = _is_oldest_row_sent(database)
+    status = read_status(database)
+    findings = [_describe_backlog(status, is_moving=is_moving or not status.waiting)]
+    if status.refused:
+        text = f"The brokers rejected {pluralize(status.refused, 'row')}. `tq outbox DATABASE --status` shows why"
+        findings.append(Finding(text, is_problem=True))
+    return findings
+
+
+def _is_oldest_row_sent(database: Database) -> bool:
+    """Return whether no row is waiting, or the oldest one stops waiting within ``WATCH_S``."""
+    clock = RealClock()
+    deadline_ms = clock.monotonic_ms() + WATCH_S * 1000
+    with use_database(database):
+        with database.read_only():
+            ((seq,),) = database.run("SELECT MIN(seq) FROM tq_outbox WHERE error IS NULL")
+        while seq is not None:
+            with database.read_only():
+                if not database.run("SELECT 1 FROM tq_outbox WHERE seq = ? AND error IS NULL", seq):
+                    break
+            if clock.monotonic_ms() >= deadline_ms:
+                return False
+            threading.Event().wait(WATCH_POLL_S)
+    return True
+
+
+def _describe_backlog(status: OutboxStatus, *, is_moving: bool) -> Finding:
+    summary = f"Outbox: {status.backlog}"
+    if is_moving:
+        return Finding(summary, is_problem=False)
+    if status.relay is None:
+        return Finding(f"{summary}, and no relay is sending them. To send them, {START_RELAY}", is_problem=True)
+    text = f"{summary}, but relay {status.relay} is not sending the oldest row. Check its log"
+    # If that relay has just died, another one takes over when its lease expires.
+    return Finding(text, is_problem=status.oldest > TAKEOVER_S)
+
+
+def find_task(database: Database, digits: str) -> OutboxTask | None:
+    """Return the oldest task in the outbox whose ID starts with these hexadecimal digits. Raises ConfigError."""
+    columns = "seq, type, queue, created_ms, error"
+    with use_database(database), database.read_only():
+        query = f"SELECT {columns} FROM tq_outbox WHERE REPLACE(task, '-', '') LIKE ? ORDER BY seq LIMIT 1"
+        rows = database.run(query, f"{digits}%")
+        if not rows and len(digits) == 2 * ID_BYTES:
+            # A workflow is one row, which is labelled with its first task. Its other IDs appear only in the data.
+            id = bytes.fromhex(digits)
+            search = "POSITION(? IN data)" if database.is_postgresql else "INSTR(data, ?)"
+            query = f"SELECT data, {columns} FROM tq_outbox WHERE {search} > 0 ORDER BY seq LIMIT {BATCHES_CHECKED_MAX}"
+            rows = [values for data, *values in database.run(query, id) if _creates(data, id)]
+    return _describe_task(*rows[0]) if rows else None
+
+
+def _creates(data: object, id: bytes) -> bool:
+    """Return whether a row's data submits the task or group ``id``, instead of only referring to it."""
+    if not isinstance(data, bytes | memoryview):
+        return False
+    try:
+        check_data(bytes(data))
+        specs, groups = unpack(bytes(data))
+        return id in [*(parse(spec).id for spec in specs), *(group_id for group_id, *_ in groups)]
+    except (ValueError, Unsupported):  # The row is corrupt, or a newer version wrote it.
+        return False
+
+
+def _describe_task(seq: int, type_column: object, queue: object, created_ms: object, error: object) -> OutboxTask:
+    if error is not None:
+        why = f"rejected: the relay could not submit row {seq} of the outbox: {escape_unprintable(error)}"
+        advice = f"fix the cause and run `tq outbox DATABASE --retry {seq}`, or delete the row with `--drop {seq}`"
+    else:
+        age_s = max(0, RealClock().wall_ms() - created_ms) // 1000 if isinstance(created_ms, int) else 0
+        why = f"in the outbox: it was submitted {format_duration(age_s)} ago as row {seq}, and no relay has sent it yet"
+        advice = f"if it stays there, {START_RELAY}"
+    task_type = escape_unprintable(split_type(str(type_column))[0])
+    return OutboxTask(seq, task_type, escape_unprintable(queue), error is not None, why, advice)

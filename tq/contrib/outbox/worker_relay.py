@@ -1,0 +1,128 @@
+"""The relay that runs in a worker with ``--outbox``.
+
+It differs from a relay of its own in two ways. Workers often have API keys for only their own queues, so a row that
+this worker's key may not submit is left for another relay instead of being rejected. It also measures the outbox for
+the worker's metrics, on its own thread, so that a scrape never waits for the database.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+from tq.client.sync_client import Client
+from tq.contrib.outbox.database import Database, count_rejected, measure_backlog
+from tq.contrib.outbox.relay import SEND_TIMEOUT_S, Relay, log
+from tq.contrib.outbox.rows import Row, escape_unprintable
+from tq.contrib.outbox.sqlite import Sqlite
+from tq.contrib.outbox.tables import open_named_database
+from tq.errors import NotFound, PermissionDenied, TqError
+from tq.limits import BATCH_TASKS_MAX
+from tq.util.app_loading import IS_DEV_VARIABLE
+from tq.worker.outbox_relay import OutboxReading
+
+LEAVE_MS: Final = 10_000
+"""How long a row is left to other relays before it is tried again, because a key's permissions can change."""
+MEASURE_INTERVAL_MS: Final = 5_000
+MEASURE_INTERVAL_MS_MAX: Final = 60_000
+MEASURE_TIME_FRACTION: Final = 0.01
+"""The most time that a relay spends counting rows, because every worker counts them and a backlog can be huge."""
+STOP_S: Final = 2.0
+"""How long an unresponsive database or broker may delay the worker's exit or restart."""
+
+
+def open_worker_relay(option: str | None, app: Any, connection: dict[str, Any]) -> WorkerRelay | None:
+    """Return the relay for a worker that has loaded ``app``, or None if it runs none. Raises ConfigError.
+
+    Args:
+        option: The value of ``--outbox``. It is empty if the flag has no value, and None without the flag.
+        connection: The arguments of a client for the worker's cluster.
+    """
+    database = _choose_database(option, app)
+    if database is None:
+        return None
+    if isinstance(database, Sqlite):  # A task may change the working directory before the relay reconnects.
+        database.path = os.path.abspath(database.path)
+    return WorkerRelay(database, Client(**connection))  # A task could close the app's client.
+
+
+def _choose_database(option: str | None, app: Any) -> Database | None:
+    if not option and hasattr(app, "open_worker_outbox"):  # A Django project has the database in its settings.
+        database: Database | None = app.open_worker_outbox(
+            is_requested=option is not None, is_dev=bool(os.environ.get(IS_DEV_VARIABLE))
+        )
+        return database
+    return None if option is None else open_named_database(option)
+
+
+class WorkerRelay(Relay):
+    """A relay that owns its ``client``.
+
+    Attributes:
+        reading: The latest measurement of the outbox, or None if it has failed or there is none yet.
+    """
+
+    def __init__(self, database: Database, client: Client) -> None:
+        super().__init__(database, client)
+        self.reading: OutboxReading | None = None
+        self._next_reading_ms = 0
+        self._leaves_rows_until_ms = 0
+        self._is_key_restricted: bool | None = None  # Fetched at most once per batch.
+
+    def close(self) -> None:
+        """Stop the relay and its client. Rows that were not sent stay for the next relay."""
+        if self._stop_and_wait(STOP_S):
+            self._client.close()
+
+    def _observe(self) -> None:
+        started_ms = self._clock.monotonic_ms()
+        if started_ms < self._next_reading_ms:
+            return
+        reading = None
+        try:
+            with self._database.read_only():
+                backlog = measure_backlog(self._database)
+                reading = OutboxReading(backlog.count, backlog.oldest_s, count_rejected(self._database))
+        finally:
+            self.reading, now_ms = reading, self._clock.monotonic_ms()
+            pause_ms = 0 if reading is None else round((now_ms - started_ms) / MEASURE_TIME_FRACTION)
+            self._next_reading_ms = now_ms + min(max(MEASURE_INTERVAL_MS, pause_ms), MEASURE_INTERVAL_MS_MAX)
+
+    def _send(self, rows: list[Row]) -> None:
+        self._is_key_restricted = None
+        super()._send(rows)
+
+    def _rest(self) -> None:
+        if self._clock.wall_ms() < self._leaves_rows_until_ms:
+            self._lease.release()
+        else:
+            super()._rest()
+
+    def _reject_row(self, row: Row, error: TqError) -> None:
+        if not self._may_be_due_to_key(error):
+            super()._reject_row(row, error)
+            return
+        self._leaves_rows_until_ms = until_ms = self._clock.wall_ms() + LEAVE_MS
+        # If only this row is affected, as by a workflow that spans queues, its queue's other rows are still sent.
+        if row.queue in error.detail.get("queues", ()) or len(self._skipped_rows) >= BATCH_TASKS_MAX:
+            self._skipped_queues[row.queue] = until_ms
+        else:
+            self._skipped_rows[row.seq] = until_ms
+        if self._should_log(f"left {row.queue}"):
+            log.warning(
+                "task %s stays in the outbox for another relay, because this worker's API key may not submit it: %s. "
+                "Run at least one worker with `--outbox` whose key allows it",
+                escape_unprintable(row.task),
+                escape_unprintable(error.message),
+            )
+
+    def _may_be_due_to_key(self, error: TqError) -> bool:
+        """Return whether a relay with another API key might deliver a row that the brokers rejected with ``error``."""
+        if isinstance(error, PermissionDenied):
+            return True
+        # To a restricted key, a dependency in another queue appears not to exist.
+        if not isinstance(error, NotFound) and error.detail.get("field") != "depends_on":
+            return False
+        if self._is_key_restricted is None:
+            self._is_key_restricted = bool(self._client.who_am_i(timeout=SEND_TIMEOUT_S).queues)
+        return self._is_key_restricted

@@ -1,0 +1,28 @@
+"""The worker's interface to an outbox relay. The relay belongs to ``tq.contrib.outbox``, which is a higher layer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+
+class OutboxReading(NamedTuple):
+    """The number of rows that wait to be sent, the age of the oldest, and the number of rejected rows."""
+
+    waiting: int
+    oldest_s: float
+    rejected: int
+
+
+class OutboxRelay(Protocol):
+    """A relay with its own thread and connections, whose failures never affect the worker's tasks."""
+
+    reading: OutboxReading | None
+
+    def start(self) -> object: ...
+
+    def close(self) -> None: ...
+
+
+RelayFactory = Callable[[Any, dict[str, Any]], OutboxRelay | None]
+"""Receives the loaded app and the arguments of a client for the worker's cluster, and returns the relay, if any."""
