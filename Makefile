@@ -157,6 +157,7 @@ bench-peers:  ## compare tq with other systems and update the documentation [PAR
 pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
 	$(BIN)/python -m tests.tools.docs.cli_reference docs/reference/cli.md docs/reference/configuration.md
 	$(BIN)/python -m tests.tools.docs.api_reference
+	$(BIN)/python -m tests.tools.docs.defaults_reference
 	$(BIN)/python -m tests.tools.docs.protocol_vectors
 	$(BIN)/python -m tests.tools.docs.protoset
 	$(BIN)/python -m tests.tools.docs.state_diagram
