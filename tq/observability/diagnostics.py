@@ -279,6 +279,7 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
     text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}"
     if group.compensated:
         text += f". {pluralize(group.compensated, 'task')} cannot be retried after compensation: use `tq run-again ID`"
+        text += ", with the parent's ID if the parent has compensated the task"
     if group.compensated == group.dead or group.is_retry_unsafe:
         command = quote_command(f"tq list --state dead {options}", *task_filter.values())
         return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, count=group.dead)

@@ -41,9 +41,14 @@ UndoCache = dict[bytes, frozenset[bytes]]
 
 
 class Compensation(NamedTuple):
-    """The fact that the compensation of a child, or of one of its ancestors, has started."""
+    """The fact that the compensation of a child, or of one of its ancestors, has started.
+
+    Attributes:
+        saga: The outermost task that compensates the child, or None if that task was purged.
+    """
 
     forbids_retry: bool
+    saga: bytes | None
 
 
 def find_child(undo: Spec) -> bytes | None:
@@ -74,6 +79,7 @@ def find_compensation(txn: ReadTxn, task: Task, cache: UndoCache) -> Compensatio
     if not may_be_child(task):
         return None
     has_option: list[bool] = []
+    saga = None
     for child, parents in _iter_lineage(txn, task.id):
         if (marked := txn.get(Table.KEYS, keys.compensated_child(child))) is not None:
             has_option.append(any(marked))
@@ -81,7 +87,8 @@ def find_compensation(txn: ReadTxn, task: Task, cache: UndoCache) -> Compensatio
             header = step_log.read_header(txn, parent)
             if header.is_undone and not header.has_successor and child in _read_children(txn, parent, cache):
                 has_option.append(cleanup_record.is_requested(txn, parent))
-    return Compensation(forbids_retry=any(has_option) and is_enforced(txn)) if has_option else None
+                saga = parent.id
+    return Compensation(any(has_option) and is_enforced(txn), saga) if has_option else None
 
 
 def has_parent(txn: ReadTxn, task: Task) -> bool:

@@ -99,8 +99,9 @@ def test_retry_is_rejected_with_the_option(broker, body):
 @pytest.mark.parametrize("task", [saga, plain_saga], ids=["option", "no option"])
 @pytest.mark.parametrize("body", CHILDREN)
 def test_retry_is_neither_suggested_nor_done_in_bulk(broker, body, task):
-    _saga, child = fail(broker, task, body)
+    id, child = fail(broker, task, body)
     assert "tq retry" not in advice(broker, child)
+    assert id.replace("-", "") in broker.client.explain(child).why.replace("-", "")
     assert "tq retry" not in _check_failure_group(failure_group(broker), None).command
     assert broker.client.dry_run("retry", state="dead", type="create").count == 0
     assert (retry_all(broker), accounts) == ((0, 1), [])
