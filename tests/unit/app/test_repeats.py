@@ -12,6 +12,7 @@ from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.sdk.trace import TracerProvider
 
+from tests.unit.app.custom_codecs import Randomized
 from tests.unit.contrib.outbox.fixtures import url
 from tq import App, BatchRefused, BrokerUnavailable, ClientMiddleware, Conflict, TaskSpec, group
 from tq.client.operations import repeats as client_repeats
@@ -158,6 +159,23 @@ def test_only_traces_are_ignored_if_the_existing_task_is_purged(broker):
         client.purge(first.id)
         (repeat,) = client.submit_many([TaskSpec("send", idempotency_key=name)])
         assert (repeat.id, repeat.outcome) == (first.id, "duplicate" if name == "traced" else "conflict")
+
+
+def test_another_tenant_is_a_conflict_although_the_encrypted_arguments_are_gone(broker):
+    app = App(edition=2027, middleware=[TracingClient(TracerProvider()), RequestId()], codec=Randomized())
+
+    @app.durable_task(name="count")
+    def count(n: int) -> None:
+        if n:
+            count.continue_as_new(n - 1)
+
+    broker.run(app)
+    task = count.options(idempotency_key="key")
+    with request("acme"):
+        task.submit(1).result()
+        assert task.submit(1).outcome == "duplicate"
+    with request("globex"), pytest.raises(Conflict):
+        task.submit(1)
 
 
 def test_middleware_sees_one_submission_with_its_final_outcome(broker):
