@@ -24,7 +24,7 @@ from tq.app.serialization.error_text import (
     short_repr,
     with_article,
 )
-from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
+from tq.app.serialization.json_values import SCALARS, ConversionError, Problem, call_converter, find_problem
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields, to_standard
 from tq.app.serialization.lossy_containers import warn_of_repeated_keys
@@ -32,6 +32,7 @@ from tq.app.serialization.numpy_scalars import from_array, from_numpy
 from tq.app.serialization.passive_classes import is_passive_dataclass
 from tq.app.serialization.roundtrip import find_difference
 from tq.app.serialization.tags import ENTRIES_TAG, untag
+from tq.app.serialization.unchanged import find_change, is_unchanged
 
 NONE: Final = type(None)
 SCALAR_TYPES: Final = (str, int, float, bool, NONE)
@@ -62,6 +63,12 @@ class Converter:
     def from_json(self, data: Any) -> Any:
         """Return the value that ``to_json`` converted to ``data``. Raises ``ConversionError``."""
         raise NotImplementedError
+
+    def round_trip(self, value: Any) -> tuple[Any, Any, Problem | None]:
+        """Return a value's JSON, the value that it reads back as, and the first difference between both values."""
+        data = self.to_json(value)
+        restored = self.from_json(data)
+        return data, restored, find_change(value, restored)
 
     def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
         """Return whether all values are JSON of the declared type already, and need no conversion in either direction.
@@ -179,7 +186,23 @@ def _scalar_base(cls: type) -> type:
     return next((base for base in (str, int, float) if issubclass(cls, base)), NONE)
 
 
-class LeafConverter(Converter):
+class AtomConverter(Converter):
+    """The base class of the converters for values that have no parts with converters of their own."""
+
+    def to_exact_json(self, values: list[Any]) -> list[Any] | None:
+        """Check the values themselves, so that the passive dataclasses that contain them need not be rebuilt."""
+        try:
+            exact: list[Any] | None = call_converter(self._convert_if_unchanged, values)
+        except ConversionError:
+            return None
+        return exact
+
+    def _convert_if_unchanged(self, values: list[Any]) -> list[Any] | None:
+        data = list(map(self.to_json, values))
+        return data if all(map(is_unchanged, values, map(self.from_json, data))) else None
+
+
+class LeafConverter(AtomConverter):
     """The converter for a type that a pair of functions writes as a string or number and reads back."""
 
     def __init__(self, cls: type, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> None:
@@ -188,7 +211,8 @@ class LeafConverter(Converter):
         self._read = read
 
     def to_json(self, value: Any) -> Any:
-        check_instance(value, self._cls, self._cls.__name__)
+        if value.__class__ is not self._cls:
+            check_instance(value, self._cls, self._cls.__name__)
         return self._write(value)
 
     def coerce(self, value: Any) -> Any:
@@ -204,7 +228,7 @@ class LeafConverter(Converter):
             raise ConversionError(f"{short_repr(data)} cannot be read as {self._cls.__name__}: {error}") from error
 
 
-class EnumConverter(Converter):
+class EnumConverter(AtomConverter):
     """The converter for an enum. A member is written as its value if that is valid JSON, and otherwise as its name."""
 
     family = enum.Enum
@@ -245,7 +269,7 @@ class EnumConverter(Converter):
             raise ConversionError(str(error)) from error
 
 
-class LiteralConverter(Converter):
+class LiteralConverter(AtomConverter):
     """The converter for a ``Literal``. The constructor takes the allowed values and the JSON form of each."""
 
     def __init__(self, values: Sequence[Any], data: Sequence[Any]) -> None:

@@ -20,8 +20,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from tq.app.serialization.json_values import SCALARS
+from tq.app.serialization.layouts import COLLECTIONS
 from tq.app.serialization.library_values import coerce_dict
-from tq.app.serialization.nested_values import COLLECTIONS, replace_children
+from tq.app.serialization.nested_values import replace_children
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
 from tq.app.serialization.scalars import LEAF_CONVERTERS

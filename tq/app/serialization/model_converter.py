@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from tq.app.serialization.converters import ClassConverter, check_instance
@@ -11,8 +12,8 @@ from tq.app.serialization.json_options import JsonOptions
 from tq.app.serialization.json_values import ConversionError
 from tq.app.serialization.model_defaults import DefaultsCheck, dump_with_defaults, mark_tags
 from tq.app.serialization.pydantic_models import dump_model, load_model, tag_fields
-from tq.app.serialization.roundtrip import find_difference
 from tq.app.serialization.tags import untag
+from tq.app.serialization.unchanged import find_change
 
 
 class PydanticConverter(ClassConverter):
@@ -34,19 +35,25 @@ class PydanticConverter(ClassConverter):
         return field in restored.model_fields_set
 
     def to_json(self, value: Any) -> Any:
-        check_instance(value, self.cls, self.name)
+        return self.round_trip(value)[0]
+
+    def round_trip(self, value: Any) -> tuple[Any, Any, None]:
+        if value.__class__ is not self.cls:
+            check_instance(value, self.cls, self.name)
         store_defaults, tag_unions = self._options
+        if store_defaults:
+            dump = partial(self._dump, value, exclude_unset_choices=(True,))
+            data, restored, _ = dump_with_defaults(value, dump, with_tags=self._tag_unions)
+            return data, restored, None
         if tag_unions:
             value = mark_tags(value)
-        if store_defaults:
-            return dump_with_defaults(value, lambda marked: self._dump(value, marked, (True,))[0])
         data, restored, has_only_set_fields = self._dump(value, value, (True, False))
         if store_defaults is None:
             if has_only_set_fields:
                 self._check.check_left_out(restored)
             else:
                 self._check.check_written(value)
-        return data
+        return data, restored, None
 
     def _dump(self, expected: Any, model: Any, exclude_unset_choices: tuple[bool, ...]) -> tuple[Any, Any, bool]:
         """Find the first JSON form of ``model`` that reads back as ``expected``, or raise the last problem found.
@@ -59,7 +66,7 @@ class PydanticConverter(ClassConverter):
                 data = dump_model(model, by_alias=by_alias, exclude_unset=exclude_unset)
                 try:
                     restored = self.from_json(data)
-                    problem = find_difference(expected, restored)
+                    problem = find_change(expected, restored)
                 except ConversionError as error:
                     problem = error.problem
                 if problem is None:

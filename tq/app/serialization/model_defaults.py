@@ -11,15 +11,19 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator, Mapping, Set
-from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, get_args, get_origin
+from functools import cached_property
+from itertools import chain
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 from tq.app.serialization.json_values import SCALARS, ConversionError
-from tq.app.serialization.nested_values import COLLECTIONS, children_of, replace_children
-from tq.app.serialization.pydantic_models import is_model, is_tag, tag_fields
+from tq.app.serialization.layouts import COLLECTIONS, LAYOUTS, LEAVES, Layout
+from tq.app.serialization.library_values import coerce_fields
+from tq.app.serialization.nested_values import children_of, replace_children
+from tq.app.serialization.pydantic_models import is_model, is_tag
 from tq.app.serialization.roundtrip import field_names, find_difference
 from tq.util.warn_once import OnceLogger
 
+T = TypeVar("T")
 _CHANGED_MODELS: Final = OnceLogger()
 
 
@@ -54,15 +58,17 @@ class _Candidate(NamedTuple):
     name: str
 
 
-def dump_with_defaults(model: Any, dump_set_fields: Callable[[Any], Any]) -> Any:
+def dump_with_defaults(model: Any, dump_set_fields: Callable[[Any], T], *, with_tags: bool) -> T:
     """Return a model's JSON with the set fields, the generated defaults and the fields that reading it back needs.
 
     ``dump_set_fields`` receives a copy of the model, and raises ``ConversionError`` if its JSON does not read back.
     """
     try:
-        return dump_set_fields(_mark_set(frozenset(), model))
+        return dump_set_fields(_mark(_select_generated_and_tags if with_tags else _select_generated, model))
     except ConversionError as error:
         failure = error
+    if with_tags:
+        model = mark_tags(model)
     candidates = dict.fromkeys(_to_candidate(each, *field) for each in iter_models(model) for field in _unset(each))
     for need in sorted({candidate.need for candidate in candidates}):
         written = {candidate for candidate in candidates if candidate.need <= need}
@@ -82,31 +88,77 @@ def dump_with_defaults(model: Any, dump_set_fields: Callable[[Any], Any]) -> Any
     raise failure
 
 
-def _mark_set(written: Set[_Candidate], value: Any) -> Any:
-    """Return a copy of a value in whose models the generated defaults and the fields in ``written`` count as set."""
-    if value.__class__ in SCALARS:
-        return value
-    marked = replace_children(value, partial(_mark_set, written))
-    if not is_model(value.__class__):
-        return marked
-    update = {
-        name: vars(marked)[name]
-        for name, field, item in _unset(value)
-        if _is_generated(field, item) or (written and _to_candidate(value, name, field, item) in written)
-    }
-    return marked.model_copy(update=update) if update else marked
-
-
 def mark_tags(value: Any) -> Any:
     """Return a copy of a value in whose models the tags count as set, so that they are written."""
-    if value.__class__ in SCALARS:
+    return _mark(_select_tags, value)
+
+
+def _mark_set(written: Set[_Candidate], value: Any) -> Any:
+    """Return a copy of a value in whose models the generated defaults and the fields in ``written`` count as set."""
+
+    def select(model: Any, layout: Layout) -> list[str]:
+        needed = [name for name, field, item in _unset(model) if _to_candidate(model, name, field, item) in written]
+        return _select_generated(model, layout) + needed
+
+    return _mark(select, value, visits_all=True)
+
+
+def _mark(select: Callable[[Any, Layout], list[str]], value: Any, visits_all: bool = False) -> Any:
+    """Return a copy in whose models the selected fields count as set, or ``value`` itself if there are none.
+
+    ``select`` is called for the models that can have a generated default or a tag, or for all with ``visits_all``.
+    """
+    layout = LAYOUTS[value.__class__]
+    if layout.stores_fields:
+        values, marked = value.__dict__, value
+        changed = {}
+        for name in layout.fields:
+            item = values.get(name)
+            if item.__class__ not in LEAVES and (child := _mark(select, item, visits_all)) is not item:
+                changed[name] = child
+        if changed:
+            marked = coerce_fields(value, changed)
+    elif value.__class__ in LEAVES or (not visits_all and _is_flat(value)):
         return value
-    marked = replace_children(value, mark_tags)
-    if not is_model(value.__class__):
-        return marked
-    tags = tag_fields(value.__class__)
-    update = {name: item for name, _field, item in _unset(value) if name in tags and item == tags[name]}
-    return marked.model_copy(update=update) if update else marked
+    else:
+        marked = replace_children(value, lambda child: _mark(select, child, visits_all))
+    if (layout.generated or layout.tags or (visits_all and layout.is_model)) and (names := select(value, layout)):
+        values = vars(marked)
+        return marked.model_copy(update={name: values[name] for name in names})
+    return marked
+
+
+def _is_flat(collection: Any) -> bool:
+    """Return True only for a list or dict of scalars, or of models of scalars that have no generated default or tag."""
+    if collection.__class__ not in (list, dict):
+        return False
+    items = collection if collection.__class__ is list else collection.values()
+    classes = set(map(type, items))
+    if LEAVES.issuperset(classes):
+        return True
+    for cls in classes:
+        layout = LAYOUTS[cls]
+        if layout.generated or layout.tags or not layout.stores_fields:
+            return False
+    return LEAVES.issuperset(map(type, chain.from_iterable(map(dict.values, map(vars, items)))))
+
+
+def _select_generated(model: Any, layout: Layout) -> list[str]:
+    values, set_names = vars(model), model.model_fields_set
+    return [
+        name for name in layout.generated if name not in set_names and name in values and not _is_empty(values[name])
+    ]
+
+
+def _select_tags(model: Any, layout: Layout) -> list[str]:
+    values, set_names = vars(model), model.model_fields_set
+    return [
+        name for name, tag in layout.tags.items() if name not in set_names and name in values and values[name] == tag
+    ]
+
+
+def _select_generated_and_tags(model: Any, layout: Layout) -> list[str]:
+    return _select_generated(model, layout) + _select_tags(model, layout)
 
 
 def _to_candidate(model: Any, name: str, field: Any, value: Any) -> _Candidate:
@@ -128,7 +180,11 @@ def _unset(model: Any) -> list[tuple[str, Any, Any]]:
 
 
 def _is_generated(field: Any, value: Any) -> bool:
-    return field.default_factory is not None and not (isinstance(value, (*COLLECTIONS, Mapping)) and not value)
+    return field.default_factory is not None and not _is_empty(value)
+
+
+def _is_empty(value: Any) -> bool:
+    return value.__class__ not in LEAVES and isinstance(value, (*COLLECTIONS, Mapping)) and not value
 
 
 # ---- Warning -----------------------------------------------------------------------------------------

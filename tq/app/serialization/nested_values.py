@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any
 
+from tq.app.serialization.layouts import COLLECTIONS
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
-
-COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
 def children_of(value: Any) -> Iterable[Any]:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.app.serialization.error_text import format_location, short_repr, with_article
+from tq.app.serialization.error_text import describe_namesake, format_location, short_repr, with_article
 from tq.app.serialization.json_values import Problem
 from tq.app.serialization.library_advice import library_advice
 from tq.app.serialization.numpy_scalars import from_array, from_numpy
@@ -82,6 +82,8 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
 
 
 def _describe_class_change(cls: type, restored_class: type) -> Problem:
+    if cls.__name__ == restored_class.__name__:
+        return Problem("", describe_namesake(restored_class, cls))
     can_be_declared = is_model(cls) or field_names(cls) is not None or issubclass(cls, enum.Enum)
     restored_name = with_article(restored_class)
     advice = library_advice(cls) or ("Declare its actual type" if can_be_declared else f"Convert it to {restored_name}")
@@ -152,7 +154,8 @@ def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | 
 def _compare_entries(original: Mapping[Any, Any], restored: Mapping[Any, Any]) -> Problem | None:
     """Compare two mappings entry by entry, which also checks that their order is preserved."""
     if len(original) != len(restored):
-        return Problem("", f"{len(original)} entries would be deserialized as {len(restored)}")
+        advice = "If a key is repeated, send a dict with a list of values for each key"
+        return Problem("", f"{len(original)} entries would be deserialized as {len(restored)}. {advice}")
     if all(map(is_, original, restored)) and all(map(is_, original.values(), restored.values())):
         return None
     for (key, item), (restored_key, restored_item) in zip(original.items(), restored.items(), strict=True):

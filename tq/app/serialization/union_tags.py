@@ -16,9 +16,8 @@ from functools import cached_property
 from typing import Any, Final
 
 from tq.app.serialization.converters import ClassConverter, Converter, ForwardConverter
-from tq.app.serialization.json_values import ConversionError, call_converter
 from tq.app.serialization.tags import TAG_PREFIX, is_name_of, tagged_member, unknown_member_error
-from tq.app.serialization.unions import UnionConverter
+from tq.app.serialization.unions import UnionConverter, can_read
 from tq.util.warn_once import OnceLogger
 
 _AMBIGUOUS_UNIONS: Final = OnceLogger()
@@ -84,7 +83,7 @@ class WarningUnionConverter(UnionConverter):
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
         if self._unchecked.pop(name, None) is not None:
             others = (each for other, each in _class_members(self._members).items() if other != name)
-            other = next((each for each in others if _can_read(each, data)), None)
+            other = next((each for each in others if can_read(each, data)), None)
             if other is not None:
                 _AMBIGUOUS_UNIONS.warn(
                     self._union_name,
@@ -116,11 +115,3 @@ def _resolve(converter: Converter) -> Converter:
 def _distinct_fields(literals: Sequence[Mapping[str, Any]]) -> list[str]:
     shared = [name for each in literals[:1] for name in each if all(name in other for other in literals)]
     return [name for name in shared if len({each[name] for each in literals}) == len(literals)]
-
-
-def _can_read(converter: Converter, data: Any) -> bool:
-    try:
-        call_converter(converter.from_json, data)
-    except ConversionError:
-        return False
-    return True

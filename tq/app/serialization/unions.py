@@ -20,13 +20,14 @@ import types
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
+from itertools import takewhile
 from typing import Any, Final, get_args, get_origin
 
-from tq.app.serialization.converters import Converter
-from tq.app.serialization.error_text import short_repr, type_name
-from tq.app.serialization.json_values import ConversionError, call_converter
-from tq.app.serialization.roundtrip import find_difference
-from tq.app.serialization.tags import TAG_PREFIX
+from tq.app.serialization.converters import ClassConverter, Converter
+from tq.app.serialization.error_text import class_name, short_repr, type_name
+from tq.app.serialization.json_values import ConversionError, Problem, call_converter
+from tq.app.serialization.tags import TAG_PREFIX, tagged_member
+from tq.app.serialization.unchanged import find_change
 
 REASONS_CHARS_MAX: Final = 400
 
@@ -69,6 +70,16 @@ class OptionalConverter(Converter):
 
     def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
         return self._inner.are_plain([value for value in values if value is not None], is_parsed)
+
+    def to_exact_json(self, values: list[Any]) -> list[Any] | None:
+        present = [value for value in values if value is not None]
+        converted = self._inner.to_exact_json(present)
+        if converted is None or converted is present:
+            return None if converted is None else values
+        if None in converted:  # It would read back as None.
+            return None
+        remaining = iter(converted)
+        return [None if value is None else next(remaining) for value in values]
 
 
 class UnionConverter(Converter):
@@ -117,13 +128,13 @@ class UnionConverter(Converter):
         equivalent_data = first_difference = None
         problems = []
         for name, converter in self._members.items():
+            if isinstance(converter, ClassConverter) and not isinstance(value, converter.cls):
+                continue  # The converter's error would only take long to format.
             try:
-                data = call_converter(converter.to_json, value)
-                restored = call_converter(converter.from_json, data)
+                data, restored, problem = call_converter(converter.round_trip, value)
             except ConversionError as error:
                 problems.append(error.problem)
                 continue
-            problem = find_difference(value, restored)
             if problem is not None:
                 first_difference = first_difference or problem
             elif restored.__class__ is value.__class__:
@@ -132,11 +143,15 @@ class UnionConverter(Converter):
                 equivalent_data = self._tag_if_ambiguous(name, data, restored)
         if equivalent_data is not None:
             return equivalent_data
-        problem = first_difference or max(problems, key=lambda candidate: len(candidate.location))
+        problem = first_difference or max(
+            problems, key=lambda candidate: len(candidate.location), default=Problem("", "")
+        )
         # A problem's location is its path inside the value. An empty path means that every type rejected the value as a
         # whole.
         if first_difference is None and not problem.location:
-            raise ConversionError(f"{short_repr(value)} does not match {self._union_name}")
+            name = class_name(value.__class__)
+            origin = "" if name == value.__class__.__name__ else f", because its class is {name}"
+            raise ConversionError(f"{short_repr(value)} does not match {self._union_name}{origin}")
         raise ConversionError(problem.reason, problem.location)
 
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
@@ -145,6 +160,9 @@ class UnionConverter(Converter):
         Untagged data is deserialized as the first type in the union that accepts it, which may not be the type ``name``
         that produced it. ``restored`` is the value that deserialization should give.
         """
+        earlier = takewhile(lambda other: other != name, self._members)
+        if tagged_member(data) is None and not any(can_read(self._members[other], data) for other in earlier):
+            return data
         try:
             return data if _is_equivalent(restored, self.from_json(data)) else {TAG_PREFIX + name: data}
         except ConversionError:
@@ -193,6 +211,14 @@ class UnionConverter(Converter):
         )
 
 
+def can_read(converter: Converter, data: Any) -> bool:
+    try:
+        call_converter(converter.from_json, data)
+    except ConversionError:
+        return False
+    return True
+
+
 _memo = threading.local()
 
 
@@ -214,4 +240,4 @@ def _is_equivalent(value: Any, candidate: Any) -> bool:
     exceptions: a set must keep its class, and a string must not become an enum member.
     """
     is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(candidate, enum.Enum))
-    return find_difference(value, candidate) is None and (candidate.__class__ is value.__class__ or not is_strict)
+    return find_change(value, candidate) is None and (candidate.__class__ is value.__class__ or not is_strict)

@@ -1,0 +1,43 @@
+"""The fast paths of ``JsonCodec`` accept the same values as the general code, and write the same bytes."""
+
+import itertools
+import json
+
+from tests.unit.app.serialization.random_values import random_case
+from tq import InvalidRequest, JsonCodec
+from tq.app.serialization import layouts, model_defaults, pydantic_models, typed_json, unchanged, unions
+from tq.app.serialization.nested_values import replace_children
+
+SEEDS = range(120)
+
+
+def encode_all(cases):
+    outcomes = []
+    for (hint, values), is_on in itertools.product(cases, (False, True)):
+        codec = JsonCodec(store_defaults=is_on, tag_unions=is_on)
+        for value in values:
+            try:
+                outcomes.append(codec.encode(value, hint)[1])
+            except InvalidRequest as error:
+                outcomes.append(error.detail["location"])
+    return outcomes
+
+
+def mark_every_model(select, value, visits_all=False):
+    marked = replace_children(value, lambda child: mark_every_model(select, child))
+    if not pydantic_models.is_model(type(value)):
+        return marked
+    names = select(value, layouts.LAYOUTS[type(value)])
+    return marked.model_copy(update={name: vars(marked)[name] for name in names}) if names else marked
+
+
+def test_fast_paths_change_no_outcome(monkeypatch):
+    cases = list(map(random_case, SEEDS))
+    fast = encode_all(cases)
+    monkeypatch.setattr(unchanged, "is_unchanged", lambda _original, _restored: False)
+    monkeypatch.setattr(model_defaults, "_mark", mark_every_model)
+    monkeypatch.setattr(pydantic_models, "_to_text", json.dumps)
+    monkeypatch.setattr(unions, "can_read", lambda _converter, _data: True)
+    monkeypatch.setattr(typed_json.PlainFirstConverter, "to_json", lambda self, value: self._verified.to_json(value))
+    assert fast == encode_all(cases)
+    assert 0.3 < sum(isinstance(outcome, bytes) for outcome in fast) / len(fast) < 0.8
