@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import sqlite3
 import sys
 import urllib.request
@@ -44,6 +45,23 @@ def meddle(number: int) -> None:
     child = multiprocessing.get_context("fork").Process(target=write, args=[number])
     child.start()
     child.join()
+"""
+CELERY = """
+import sqlite3
+from celery import Celery
+from tasks import write
+from tq.contrib.outbox import outbox
+
+app = Celery(broker="tq://{address}")
+
+@app.task
+def count(number):
+    write(number)
+    connection = sqlite3.connect("shop.db", timeout=60)
+    with connection, outbox(connection):
+        if number < 3:
+            count.delay(number + 1)
+    connection.close()
 """
 MANAGE = """
 import os, sys
@@ -263,3 +281,24 @@ def check_diagnosis(broker, client, url, connection):
     assert find_states() == ["ok", "wrong"]
     assert run("explain", ids[0])["facts"]["state"] == "pending"
     assert run("explain", ids[2])["facts"]["is_rejected"]
+
+
+@pytest.mark.timeout(300)
+def test_celery_worker_relays_what_its_forked_children_commit(sandbox, broker, url):
+    (sandbox.folder / "shop.py").write_text(CELERY.format(address=broker.address))
+    worker = sandbox.worker(broker, "shop", "--celery", "-c", "2", "--outbox", url, path=[sandbox.folder])
+    worker.start()
+    sandbox.process("submit", [sys.executable, "-c", "import shop; shop.count.run(0)"], [sandbox.folder]).start()
+    wait_for(sandbox, 3, worker)
+    assert worker.stop() == 0
+
+
+@pytest.mark.timeout(300)
+def test_database_that_never_responds_delays_neither_tasks_nor_the_exit(sandbox, broker, client):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"postgresql://shop:Tr0ub4dor@127.0.0.1:{silent.getsockname()[1]}/shop?connect_timeout=600"
+        worker = start_worker(sandbox, broker, "--outbox", url)
+        client.submit("note", b'{"number": 1}', content_type="application/json")
+        wait_for(sandbox, 1, worker)
+        assert worker.stop() == 0
+    assert "Tr0ub4dor" not in worker.log.read_text()
