@@ -28,19 +28,13 @@ nav:
       - docs/start/production.md
   - Guides:
       - docs/guides/tasks.md
+      - docs/guides/retries.md
+      - docs/guides/idempotency.md
       - docs/guides/workflows.md
       - docs/guides/schedules.md
       - docs/guides/limits.md
       - docs/guides/workers.md
-      - docs/guides/heavy-tasks.md
       - docs/guides/testing.md
-      - docs/guides/multi-tenant.md
-      - Example projects:
-          - docs/examples/shop/README.md
-          - docs/examples/django_shop/README.md
-          - docs/examples/durable_tasks/README.md
-          - docs/examples/documents/README.md
-          - docs/examples/multi_tenant/README.md
   - Durable execution:
       - docs/durable/steps.md
       - docs/durable/waits.md
@@ -54,6 +48,17 @@ nav:
       - docs/integrations/web-frameworks.md
       - docs/integrations/outbox.md
       - docs/integrations/pydantic-ai.md
+  - Recipes:
+      - docs/recipes/language-models.md
+      - docs/recipes/heavy-tasks.md
+      - docs/recipes/multi-tenant.md
+      - docs/recipes/request-ids.md
+      - Example projects:
+          - docs/examples/shop/README.md
+          - docs/examples/django_shop/README.md
+          - docs/examples/durable_tasks/README.md
+          - docs/examples/documents/README.md
+          - docs/examples/multi_tenant/README.md
   - Operations:
       - docs/operations/deployment.md
       - docs/operations/workers.md
@@ -100,6 +105,7 @@ nav:
       - docs/reference/testing.md
       - docs/reference/django.md
       - docs/reference/celery.md
+      - docs/reference/outbox.md
       - docs/reference/performance.md
       - docs/reference/consistency.md
       - docs/reference/glossary.md

@@ -53,17 +53,8 @@ def test_rate_limit_example_passes() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_rate_limit_guide_starts_with_a_complete_example(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "guides" / "limits.md").read_text(encoding="utf-8")
-    module, caller, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    (tmp_path / "sms.py").write_text(module)
-    script = f"import sms, tq.testing\nwith tq.testing.memory_broker() as broker: broker.run(sms.app); exec({caller!r})"
-    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, text=True)
-    assert output.count("sent to") == 10
-
-
-def test_rate_limit_guide_shows_only_code_from_its_example() -> None:
-    _introduction, page = (ROOT / "docs" / "guides" / "limits.md").read_text(encoding="utf-8").split("## Declaring")
+def test_language_model_recipe_shows_only_code_from_its_example() -> None:
+    page = (ROOT / "docs" / "recipes" / "language-models.md").read_text(encoding="utf-8")
     source = "".join(path.read_text(encoding="utf-8") for path in DOCUMENTS.rglob("*.py"))
     blocks = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
@@ -75,8 +66,8 @@ def test_multi_tenant_example_passes() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_multi_tenant_guide_quotes_the_example() -> None:
-    page = (ROOT / "docs" / "guides" / "multi-tenant.md").read_text(encoding="utf-8")
+def test_multi_tenant_recipe_quotes_the_example() -> None:
+    page = (ROOT / "docs" / "recipes" / "multi-tenant.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```(?:python|js)\n(?:#|//) (\S+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == len(re.findall(r"^```(?:python|js)$", page, re.MULTILINE)) > 0
     for name, code in blocks:

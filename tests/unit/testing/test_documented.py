@@ -574,7 +574,7 @@ def test_handler_can_wait_for_a_task_past_the_requested_time() -> None:
 
 
 def test_debounce_example_writes_the_newest_value_last() -> None:
-    guide = (Path(__file__).parents[3] / "docs/guides/tasks.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guides/idempotency.md").read_text()
     (options,) = re.findall(r"`(unique=Debounce.*?)`", guide)
     search, written = App(), []
 

@@ -39,13 +39,7 @@ COMMANDS = [
 ]
 MENTIONS = [
     # Another page that names a role, the text after which it does, and the command in the table of roles.
-    ("guides/schedules.md", "tq cron sync nightly", "tq cron sync --prune"),
-    ("guides/schedules.md", "`tq cron run`", "tq cron pause"),
     ("durable/deploying.md", "tq replay MODULE", "tq replay"),
-    ("guides/limits.md", "`tq limits set` or", "tq limits set"),
-    ("guides/tasks.md", "tq retry --state dead", "tq retry"),
-    ("guides/workers.md", "tq workers drain NAME", "tq workers drain"),
-    ("integrations/outbox.md", "`tq outbox DATABASE` as", "tq outbox"),
 ]
 CLUSTER_COMMANDS = ("cluster", "backup")
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.integration.cluster.pages import follow, matches
+from tests.integration.cluster.pages import Reader, blocks, follow, matches
 from tests.integration.cluster.processes import ROOT, Sandbox
 
 
@@ -16,6 +16,16 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 )
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")
+
+
+@pytest.mark.timeout(300)
+def test_celery_compatible_api_example_works(sandbox: Sandbox) -> None:
+    _key_command, *example = blocks(ROOT / "docs" / "reference" / "celery.md")
+    assert example
+    reader = Reader(sandbox)
+    for block in example:
+        reader.read(block)
+    reader.close()
 
 
 def test_pages_use_distinct_task_ids() -> None:

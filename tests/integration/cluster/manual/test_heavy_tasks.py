@@ -1,4 +1,4 @@
-"""Run the recipes of docs/guides/heavy-tasks.md with the real libraries, and disrupt them as the page describes."""
+"""Run the recipes of docs/recipes/heavy-tasks.md with the real libraries, and disrupt them as the page describes."""
 
 import json
 
@@ -9,7 +9,7 @@ from tests.integration.cluster.pages import blocks, follow
 from tests.integration.cluster.processes import ROOT, eventually
 from tq import Client, Retry
 
-PAGE = ROOT / "docs" / "guides" / "heavy-tasks.md"
+PAGE = ROOT / "docs" / "recipes" / "heavy-tasks.md"
 WAIT_S = 90
 pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 

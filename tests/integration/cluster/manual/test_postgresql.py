@@ -1,4 +1,4 @@
-"""Run the fencing token example in docs/integrations/outbox.md against a real PostgreSQL server."""
+"""Run the fencing token example in docs/guides/idempotency.md against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ def connection() -> Iterator[Any]:
 
 
 def test_write_with_a_stale_fencing_token_is_rejected(connection: Any) -> None:
-    page = blocks(ROOT / "docs" / "integrations" / "outbox.md")
+    page = blocks(ROOT / "docs" / "guides" / "idempotency.md")
     (source,) = [text for _language, text in page if text.startswith("# fenced.py\n")]
     namespace: dict[str, Any] = {}
     exec(source, namespace)
     save = namespace["save"]
     connection.execute("CREATE TABLE documents (name TEXT PRIMARY KEY, text TEXT, fence BIGINT NOT NULL)")
     highest = (1 << 63) - 1
-    assert save(connection, "a", "first", 1024, placeholder="%s")
-    assert save(connection, "a", "second", highest, placeholder="%s")
-    assert not save(connection, "a", "first, late", 1024, placeholder="%s")
-    assert not save(connection, "a", "second, again", highest, placeholder="%s")
+    assert save(connection, "a", "first", 1024)
+    assert save(connection, "a", "second", highest)
+    assert not save(connection, "a", "first, late", 1024)
+    assert not save(connection, "a", "second, again", highest)
     assert connection.execute("SELECT text, fence FROM documents").fetchall() == [("second", highest)]

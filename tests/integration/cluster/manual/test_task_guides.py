@@ -14,10 +14,14 @@ from tests.integration.cluster.processes import ROOT, Sandbox
     [
         "start/tutorial",
         "guides/tasks",
+        "guides/retries",
+        "guides/idempotency",
         "reference/tasks",
         "guides/schedules",
+        "guides/limits",
         "reference/limits",
         "guides/workflows",
+        "recipes/request-ids",
         "operations/encryption",
     ],
 )
