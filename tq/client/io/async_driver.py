@@ -22,6 +22,7 @@ Rejected alternatives:
 
 from __future__ import annotations
 
+import asyncio
 import math
 import socket
 import threading
@@ -53,6 +54,7 @@ from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
+from tq.util.event_loop import current_loop_library
 from tq.util.read_buffer import read_bytes
 
 BATCH_CALLERS_MIN = 4  # With fewer callers woken together, one system call each is just as cheap.
@@ -108,6 +110,7 @@ class AsyncDriver(AsyncRunner):
         self._next_wakeup_ms: float = math.inf  # When the background task will next wake up on its own.
         self._wakeup: anyio.Event  # Set to wake the background task.
         self._closed: anyio.Event
+        self._new_waiter: Callable[[], anyio.Event | asyncio.Event] = anyio.Event
         self._owner_thread = 0  # The thread of the event loop that opened the client.
         register_for_fork(self)
 
@@ -121,14 +124,14 @@ class AsyncDriver(AsyncRunner):
     def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
         """Start a request without waiting for the reply, and return the call that tracks it."""
         self._check_usable()
-        call = self._core.start(make_request, deadline_ms, anyio.Event())
+        call = self._core.start(make_request, deadline_ms, self._new_waiter())
         self._send_started_call()
         return call
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
         """Start opening an event subscription, and return the call that tracks the broker's confirmation."""
         self._check_usable()
-        call = self._core.subscribe(subscription, deadline_ms, anyio.Event())
+        call = self._core.subscribe(subscription, deadline_ms, self._new_waiter())
         self._send_started_call()
         return call
 
@@ -226,6 +229,8 @@ class AsyncDriver(AsyncRunner):
         """
         self._closed = anyio.Event()
         self._owner_thread = threading.get_ident()
+        if current_loop_library() == "asyncio":  # anyio would detect the library again for each call's event.
+            self._new_waiter = asyncio.Event
         try:
             await self._supervise(task_status)
         finally:
