@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeVar, assert_type
 
 from tq import App, Workflow, resource, step
+from tq.app.durable.step import Step
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -53,12 +55,24 @@ class Shop:
     def price(order: str) -> int:
         return 1
 
+    @staticmethod
+    @step
+    async def stock() -> int:
+        return 1
 
-async def use(shop: Shop) -> int:
+
+@dataclass
+class Checkout:
+    pay: Step[[str], int]
+
+
+async def use(shop: Shop, checkout: Checkout) -> object:
     assert_type(await deliver.task(1, {}), None)
     assert_type(await describe(1), dict[str, Any])
     assert_type(await forward.task(1), dict[str, Any])
     assert_type(shop.charge("a"), str)
     assert_type(await shop.ship({}), int)
+    assert checkout.pay("1") < await shop.stock()
     loaded: int = load(1)
-    return loaded + shop.price("a") + Shop.price("a") + len(Shop.charge(shop, "a"))
+    loaded += shop.price("a") + Shop.price("a") + len(Shop.charge(shop, "a"))
+    return loaded
