@@ -70,6 +70,14 @@ class Converter:
         restored = self.from_json(data)
         return data, restored, find_change(value, restored)
 
+    def can_read(self, data: Any) -> bool:
+        """Return whether ``from_json`` accepts a JSON value."""
+        try:
+            call_converter(self.from_json, data)
+        except ConversionError:
+            return False
+        return True
+
     def are_plain(self, values: Collection[Any], is_parsed: bool) -> bool:
         """Return whether all values are JSON of the declared type already, and need no conversion in either direction.
 

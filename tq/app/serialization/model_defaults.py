@@ -12,7 +12,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterator, Mapping, Set
 from functools import cached_property
-from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 from tq.app.serialization.json_values import SCALARS, ConversionError
@@ -132,7 +131,7 @@ def _is_flat(collection: Any) -> bool:
     """Return True only for a list or dict of scalars, or of models of scalars that have no generated default or tag."""
     if collection.__class__ not in (list, dict):
         return False
-    items = collection if collection.__class__ is list else collection.values()
+    items: Any = collection.values() if isinstance(collection, dict) else collection
     classes = set(map(type, items))
     if LEAVES.issuperset(classes):
         return True
@@ -140,7 +139,7 @@ def _is_flat(collection: Any) -> bool:
         layout = LAYOUTS[cls]
         if layout.generated or layout.tags or not layout.stores_fields:
             return False
-    return LEAVES.issuperset(map(type, chain.from_iterable(map(dict.values, map(vars, items)))))
+    return LEAVES.issuperset([type(field) for model in items for field in model.__dict__.values()])
 
 
 def _select_generated(model: Any, layout: Layout) -> list[str]:

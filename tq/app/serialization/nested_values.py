@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from tq.app.serialization.layouts import COLLECTIONS
+from tq.app.serialization.layouts import COLLECTIONS as COLLECTIONS
 from tq.app.serialization.library_values import coerce_collection, coerce_dict, coerce_fields
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names

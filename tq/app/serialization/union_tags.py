@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from tq.app.serialization.converters import ClassConverter, Converter, ForwardConverter
 from tq.app.serialization.tags import TAG_PREFIX, is_name_of, tagged_member, unknown_member_error
-from tq.app.serialization.unions import UnionConverter, can_read
+from tq.app.serialization.unions import UnionConverter
 from tq.util.warn_once import OnceLogger
 
 _AMBIGUOUS_UNIONS: Final = OnceLogger()
@@ -83,7 +83,7 @@ class WarningUnionConverter(UnionConverter):
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
         if self._unchecked.pop(name, None) is not None:
             others = (each for other, each in _class_members(self._members).items() if other != name)
-            other = next((each for each in others if can_read(each, data)), None)
+            other = next((each for each in others if each.can_read(data)), None)
             if other is not None:
                 _AMBIGUOUS_UNIONS.warn(
                     self._union_name,

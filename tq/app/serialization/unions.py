@@ -161,7 +161,7 @@ class UnionConverter(Converter):
         that produced it. ``restored`` is the value that deserialization should give.
         """
         earlier = takewhile(lambda other: other != name, self._members)
-        if tagged_member(data) is None and not any(can_read(self._members[other], data) for other in earlier):
+        if tagged_member(data) is None and not any(self._members[other].can_read(data) for other in earlier):
             return data
         try:
             return data if _is_equivalent(restored, self.from_json(data)) else {TAG_PREFIX + name: data}
@@ -209,14 +209,6 @@ class UnionConverter(Converter):
         raise ConversionError(
             f"{short_repr(data)} does not match {self._union_name}: {'; '.join(reasons)[:REASONS_CHARS_MAX]}"
         )
-
-
-def can_read(converter: Converter, data: Any) -> bool:
-    try:
-        call_converter(converter.from_json, data)
-    except ConversionError:
-        return False
-    return True
 
 
 _memo = threading.local()

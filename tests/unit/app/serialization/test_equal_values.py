@@ -19,7 +19,7 @@ from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, Field
 from starlette.datastructures import QueryParams
 
-from tq import App, InvalidRequest, JsonCodec, Retry, sleep, step
+from tq import App, InvalidRequest, JsonCodec, Retry, TaskFailed, sleep, step
 from tq.app.definition import TaskCall
 from tq.app.durable.fingerprints import Fingerprinter
 from tq.app.durable.step_keys import task_key
@@ -182,6 +182,31 @@ def test_equal_value_passes_through_tasks_and_steps():
         result = parent.submit(LibraryId(int=7)).result(1_000)
     assert [(type(each), each) for each in result] == [(UUID, ID)] * 4
     assert list(map(type, seen)) == [LibraryId]
+
+
+def test_step_without_a_result_type_does_not_lose_a_class_with_methods():
+    app, rich = App(), derive(UUID, timestamp=lambda _self: 0)
+
+    @app.durable_task(retry=Retry(max_attempts=1))
+    def task() -> None:
+        step(lambda: rich(int=7), key="untyped")()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        with pytest.raises(TaskFailed, match="UUID"):
+            task.submit().result(60)
+
+
+def test_repeated_submission_of_an_equal_value_is_a_duplicate():
+    app = App()
+
+    @app.task
+    def load(id: UUID, retries: int = 0) -> None: ...
+
+    with memory_broker() as broker:
+        broker.use(app)
+        load.options(idempotency_key="a").submit(ID, retries=0)
+        assert load.options(idempotency_key="a").submit(LibraryId(int=7)).outcome == "duplicate"
 
 
 def test_key_of_an_accepted_model_ignores_the_equal_value():

@@ -5,7 +5,7 @@ import json
 
 from tests.unit.app.serialization.random_values import random_case
 from tq import InvalidRequest, JsonCodec
-from tq.app.serialization import layouts, model_defaults, pydantic_models, typed_json, unchanged, unions
+from tq.app.serialization import converters, layouts, model_defaults, pydantic_models, typed_json, unchanged
 from tq.app.serialization.nested_values import replace_children
 
 SEEDS = range(120)
@@ -37,7 +37,7 @@ def test_fast_paths_change_no_outcome(monkeypatch):
     monkeypatch.setattr(unchanged, "is_unchanged", lambda _original, _restored: False)
     monkeypatch.setattr(model_defaults, "_mark", mark_every_model)
     monkeypatch.setattr(pydantic_models, "_to_text", json.dumps)
-    monkeypatch.setattr(unions, "can_read", lambda _converter, _data: True)
+    monkeypatch.setattr(converters.Converter, "can_read", lambda _converter, _data: True)
     monkeypatch.setattr(typed_json.PlainFirstConverter, "to_json", lambda self, value: self._verified.to_json(value))
     assert fast == encode_all(cases)
     assert 0.3 < sum(isinstance(outcome, bytes) for outcome in fast) / len(fast) < 0.8
