@@ -176,7 +176,8 @@ def _create(cls: type[BaseException], args: list[Any]) -> BaseException:
 
 
 def _create_validation_error(args: list[Any], text: str, linked_types: list[str]) -> BaseException:
-    error = load_validation_error(*args, linked_types=linked_types)
+    title, details, input_type, hides_input = args
+    error = load_validation_error(title, details, input_type, hides_input, linked_types)
     if str(error) != text:  # The text shows an input that JSON has changed, such as a date.
         with suppress(TypeError):  # Older versions of Pydantic forbid subclasses.
             override(error, {}, text, text)
