@@ -41,7 +41,7 @@ nav:
       - docs/durable/long-running.md
       - docs/durable/task-output.md
       - docs/durable/deploying.md
-      - docs/durable/replay-rules.md
+      - docs/durable/temporal.md
   - Integrations:
       - docs/integrations/celery.md
       - docs/integrations/django.md
@@ -92,7 +92,6 @@ nav:
       - docs/reference/defaults.md
       - docs/reference/http.md
       - docs/reference/lifecycle.md
-      - docs/reference/cleanup.md
       - docs/reference/tasks.md
       - docs/reference/workflows.md
       - docs/reference/durable.md

@@ -8,7 +8,7 @@ from tests.repo.files import ROOT
 
 EXEMPT = ("docs/releases/", "docs/reference/editions.md", "tq/bench/")
 """The pages that describe older defaults, and programs that are not examples."""
-UNFINISHED = ("docs/durable/", "docs/examples/", "docs/integrations/pydantic-ai.md")
+UNFINISHED = ("docs/examples/",)
 DEFINITION = re.compile(r"\b\w+ = (?:tq\.)?App(\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\))")
 
 
