@@ -16,23 +16,28 @@ items sequentially in one task. The results are the same.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow, build_group
-from tq.client.ids import to_bytes
-from tq.client.models import Submitted, TaskInfo
-from tq.contrib.celery import AsyncResult, CeleryEmulation, translate_submit_options
-from tq.contrib.celery_errors import convert_error
-from tq.errors import InvalidRequest, RemoteError, Unsupported, WaitTimeout
+from tq.contrib.celery_emulation import CeleryEmulation
+from tq.contrib.celery_options import translate_submit_options
+from tq.contrib.celery_results import AsyncResult, wrap_handle
+from tq.contrib.celery_results import GroupResult as GroupResult
+from tq.errors import InvalidRequest, Unsupported
 
 if TYPE_CHECKING:
     from tq.app.app import App
-    from tq.app.handle import TaskHandle
     from tq.app.task import BoundTask
-    from tq.client.sync_client import Client
-    from tq.contrib.celery import CeleryTask
+
+
+class SignatureTask(Protocol):
+    """The part of ``CeleryTask`` that a signature uses."""
+
+    @property
+    def name(self) -> str: ...
+
+    def with_options(self, options: Mapping[str, Any]) -> BoundTask[..., Any]: ...
 
 
 class Canvas(CeleryEmulation):
@@ -120,7 +125,7 @@ class Signature(Canvas):
     """
 
     def __init__(
-        self, task: CeleryTask, args: tuple[Any, ...], kwargs: dict[str, Any], *, immutable: bool = False
+        self, task: SignatureTask, args: tuple[Any, ...], kwargs: dict[str, Any], *, immutable: bool = False
     ) -> None:
         super().__init__()
         self.task = task
@@ -229,127 +234,17 @@ class chord(Canvas):
         return with_body.apply_async()
 
 
-def build_starmap(task: CeleryTask, items: Iterable[Any]) -> group:
+def build_starmap(task: SignatureTask, items: Iterable[Any]) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments."""
     return group([Signature(task, tuple(args), {}) for args in items])
 
 
-def chunks(task: CeleryTask, items: Iterable[Any], size: int) -> group:
+def chunks(task: SignatureTask, items: Iterable[Any], size: int) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
     # Take `size` items at a time, until that gives an empty list.
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
     return group([build_starmap(task, part) for part in parts])
-
-
-def wrap_handle(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> AsyncResult:
-    """Wrap a task handle in an ``AsyncResult``, or a group handle in a ``GroupResult``.
-
-    ``before`` lists the earlier tasks of the handle's chain. By default, they are taken from the handle.
-    """
-    return (GroupResult if isinstance(handle, GroupHandle) else AsyncResult)(app, handle, before)
-
-
-class GroupResult(AsyncResult):
-    """A group handle with the interface of Celery's ``GroupResult``. Its ``tq`` attribute is the ``GroupHandle``."""
-
-    _celery_name = "GroupResult"
-    tq: GroupHandle[Any]
-
-    def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
-        """Wait for the group to finish and return its members' results, in order.
-
-        Args:
-            timeout: The maximum number of seconds to wait. By default, there is no limit.
-            propagate: If false, put each failed member's error in the list instead of raising.
-        """
-        if propagate:
-            return super().get(timeout)
-        # Build a second handle for the same group, which keeps failed members' errors in the results. It needs only the
-        # ID from the submission.
-        submitted = Submitted(to_bytes("id", self.id), "", None)
-        try:
-            handle: GroupHandle[Any] = GroupHandle(self._app, submitted, self._app.decode, [], [], failed="keep")
-            return _convert_errors(handle.result(timeout))
-        except WaitTimeout as error:
-            raise convert_error(error) from None
-
-    def join(self, timeout: float | None = None, propagate: bool = True) -> Any:
-        """Wait for the group and return its members' results. This is the same as ``get``."""
-        return self.get(timeout, propagate)
-
-    def __iter__(self) -> Iterator[AsyncResult]:
-        return iter(self.results)
-
-    def __getitem__(self, place: int) -> AsyncResult:
-        return self.results[place]
-
-    def failed(self) -> bool:
-        """Return whether any member has failed, even if others are still running."""
-        return self.tq.progress().failed > 0
-
-    def waiting(self) -> bool:
-        """Return whether the group has not finished yet."""
-        return not self.ready()
-
-    def _list_unfinished(self) -> tuple[list[str], list[str]]:
-        """Return the IDs of the running members and of the members that have not started, including nested ones."""
-        running: list[str] = []
-        queued: list[str] = []
-        for info in _iter_nested_members(self._app.client, self.id):
-            if not info.ended:
-                (running if info.state == "running" else queued).append(info.id)
-        return running, queued
-
-    def completed_count(self) -> int:
-        """Return the number of members that have completed successfully."""
-        return self.tq.progress().members["completed"]
-
-    def __len__(self) -> int:
-        return self.tq.progress().total
-
-    @property
-    def results(self) -> list[AsyncResult]:
-        """The result objects of the members, in order."""
-        results = []
-        for info in _iter_members(self._app.client, self.id):
-            if info.step:  # An intermediate task of a chain has no place in the group's results.
-                continue
-            is_nested_group = info.members is not None
-            handle = self._app.group(info.id) if is_nested_group else self._app.handle(info.id)
-            results.append(wrap_handle(self._app, handle))
-        return results
-
-
-def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:
-    """Yield the direct members of the group with the ID ``group``, fetching them page by page.
-
-    ``parts=0`` omits optional data such as payloads and results.
-    """
-    cursor = None
-    while True:
-        page = client.group_members(group, parts=0, limit=1_000, cursor=cursor)
-        yield from page.tasks
-        cursor = page.cursor
-        if cursor is None:
-            return
-
-
-def _iter_nested_members(client: Client, group: str) -> Iterator[TaskInfo]:
-    """Yield the group's tasks, including those of nested groups."""
-    for info in _iter_members(client, group):
-        # Only a group has member counts, so this is a task.
-        if info.members is None:
-            yield info
-        else:
-            yield from _iter_nested_members(client, info.id)
-
-
-def _convert_errors(value: Any) -> Any:
-    """Convert each ``RemoteError`` in a group's results to the exception class that the task raised."""
-    if isinstance(value, RemoteError):
-        return convert_error(value)
-    return list(map(_convert_errors, value)) if isinstance(value, list) else value
 
 
 def _normalize_members(arguments: tuple[Any, ...]) -> list[Canvas]:

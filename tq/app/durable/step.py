@@ -14,7 +14,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, overload
 
 from tq.app.call_limits import CallLimits
-from tq.app.durable.django_connections import close_broken_connections, find_django_connections
+from tq.app.django.connections import close_broken_connections, find_django_connections
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.app.durable.django_connections import close_broken_connections
+from tq.app.django.connections import close_broken_connections
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.limit_resumption import Resumption
 from tq.app.durable.sleep import wait_until

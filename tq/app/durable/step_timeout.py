@@ -14,9 +14,9 @@ from contextvars import copy_context
 from traceback import walk_tb
 from typing import Any, Final
 
-from tq.app.durable.django_connections import explain_pool_wait, find_django_connections, is_waiting_for_pool
-from tq.app.durable.django_context import with_django_context
-from tq.app.durable.django_tenants import with_schema_check
+from tq.app.django.connections import explain_pool_wait, find_django_connections, is_waiting_for_pool
+from tq.app.django.context import with_django_context
+from tq.app.django.tenants import with_schema_check
 from tq.runtime.frames import frames_from, thread_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library

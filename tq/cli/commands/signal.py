@@ -11,6 +11,7 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.options import completion, filters, payload
 from tq.cli.output import render
+from tq.cli.queue_choice import choose_queue
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
@@ -109,5 +110,5 @@ def _build_task_to_start(client: Client, type: str, key: str, arguments: str, qu
     task_payload = payload.read_payload(arguments, type, None)
     if task_payload.warning:
         print_message(task_payload.warning)
-    choice = completion.choose_queue(client, type, queue, can_reroute=True)
+    choice = choose_queue(client, type, queue, can_reroute=True)
     return TaskSpec(type, task_payload.data, queue=choice.queue, unique=key), choice.notice or ""

@@ -19,7 +19,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from tq.app.durable.django_connections import close_broken_connections
+from tq.app.django.connections import close_broken_connections
 from tq.app.streams import CURRENT_TRY
 from tq.worker.attempts.open_steps import StepTrackingPool
 from tq.worker.durable.branches import CURRENT_STEP

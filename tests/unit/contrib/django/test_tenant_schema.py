@@ -9,14 +9,14 @@ from django.db import connection, connections
 
 from tests.unit.contrib.django_site import FILES
 from tq import App, step
-from tq.app.durable import django_tenants
+from tq.app.django import tenants
 from tq.testing import inline
 from tq.util.warn_once import OnceLogger
 
 
 @pytest.fixture(autouse=True)
 def isolate(monkeypatch):
-    monkeypatch.setattr(django_tenants, "_LEFT_SCHEMAS", OnceLogger())
+    monkeypatch.setattr(tenants, "_LEFT_SCHEMAS", OnceLogger())
     monkeypatch.setattr(type(connections["default"]), "schema_name", "public", raising=False)
     yield
     vars(connections["default"]).pop("schema_name", None)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from tq.app.django_caches import borrow_caches
+from tq.app.django.caches import borrow_caches
 
 _ACTIVE_VALUES: Final = (
     ("django.utils.translation", "get_language", "activate"),

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from tq.app.durable.django_connections import find_django_connections
+from tq.app.django.connections import find_django_connections
 from tq.util.warn_once import OnceLogger
 
 _LEFT_SCHEMAS: Final = OnceLogger()
