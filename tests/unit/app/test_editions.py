@@ -210,6 +210,17 @@ def test_plain_task_may_submit_wait_in_its_slot_and_delegate():
         assert parent.submit().result() == [4]
 
 
+def test_plain_task_may_continue_as_new_with_an_id():
+    app = App(edition=2027)
+
+    @app.task
+    def poll(order: UUID, run: int) -> int:
+        return run if run == 3 else poll.continue_as_new(order, run + 1)
+
+    with inline(app):
+        assert poll.submit(uuid4(), 1).result() == 3
+
+
 def test_hooks_and_compensations_may_use_steps():
     app, effects = App(edition=2027), []
     effect = step(effects.append, name="effect")
