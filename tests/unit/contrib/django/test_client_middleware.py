@@ -10,9 +10,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests.unit.app.test_repeats import RequestId
-from tests.unit.app.test_routes import Recorder, SendTenant, tenant
+from tests.unit.app.test_routes import TENANT, Recorder, SendTenant, tenant
 from tests.unit.contrib.django_site import BACKEND, TASKS
-from tq import App, Fatal
+from tq import App, ClientMiddleware, Fatal
 from tq.contrib.django import app, on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.opentelemetry import TracingClient
@@ -68,6 +68,23 @@ def test_a_rejection_is_raised_after_the_commit():
         with pytest.raises(Fatal):
             view()
         assert (committed, broker.client.list().tasks) == ([True], [])
+
+
+class Guard(ClientMiddleware):
+    def before_submit(self, spec):
+        if connection.in_atomic_block or TENANT.get() == "suspended":
+            raise Fatal("rejected by middleware")
+        return spec
+
+
+@pytest.mark.parametrize("route", ["enqueue", "on_commit"])
+def test_middleware_that_forbids_an_open_transaction_decides_after_the_commit(route):
+    with site(Guard(), SendTenant(), edition=2027) as broker:
+        with transaction.atomic():
+            for name in ("suspended", "acme"):
+                with tenant(name):
+                    ROUTES[route]()
+        assert [broker.client.get(task.id).headers["tenant"] for task in broker.client.list().tasks] == ["acme"]
 
 
 @pytest.mark.parametrize("has_request_span", [False, True])
