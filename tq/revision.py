@@ -60,9 +60,18 @@ def _read_git_revision(root: Path) -> str:
     # Excluding all tags makes `git describe` print the commit's hash. The first two options keep git from taking
     # optional locks and from running a file system monitor.
     command = [
-        "git", "--no-optional-locks", "-c", "core.fsmonitor=false", f"--git-dir={root / '.git'}", f"--work-tree={root}",
-        "describe", "--always", "--exclude=*", "--abbrev=40", "--dirty=+dirty",
-    ]  # fmt: skip
+        "git",
+        "--no-optional-locks",
+        "-c",
+        "core.fsmonitor=false",
+        f"--git-dir={root / '.git'}",
+        f"--work-tree={root}",
+        "describe",
+        "--always",
+        "--exclude=*",
+        "--abbrev=40",
+        "--dirty=+dirty",
+    ]
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False, cwd=root)
     except (OSError, subprocess.TimeoutExpired):

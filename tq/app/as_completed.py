@@ -291,8 +291,8 @@ class Completed(Generic[T]):
         # caller with a step history (`_is_durable`), which always polls.
         elif event is None and self._timeout is None and not self._is_durable:
             raise WaitTimeout(
-                f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. Check that a "
-                "worker serves the task type and queue."
+                f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. "
+                "Check that a worker serves the task type and queue."
             )
         if not self._events.complete:  # Events were lost, so the caller must subscribe and read all states again.
             self._events = None

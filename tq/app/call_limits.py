@@ -126,7 +126,10 @@ def _find_problem(function: Callable[..., Any], parameters: Parameters) -> str |
     calls = (parameters.required, parameters.names)
     if parameters.passes_by_name(function) or all(_accepts(function, parameters, names) for names in calls):
         return None
-    return f"does not match the arguments. Name its parameters after some of these: {', '.join(parameters.names) or 'none'}."
+    return (
+        "does not match the arguments. Name its parameters after some of these: "
+        f"{', '.join(parameters.names) or 'none'}."
+    )
 
 
 def _accepts(function: Callable[..., Any], parameters: Parameters, names: list[str]) -> bool:

@@ -442,8 +442,14 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         try:
             value: T = self._decode(info)
         except InvalidRequest as mismatch:  # A promise may have been completed before its type was known.
-            advice = f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, and retry the tasks that failed because of it."
-            message = f"cannot deserialize the result of {info.type} {info.id}: {mismatch.message}{advice if PROMISE_KEY_HEADER in info.headers else ''}"
+            advice = (
+                f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, "
+                "and retry the tasks that failed because of it."
+            )
+            message = (
+                f"cannot deserialize the result of {info.type} {info.id}: "
+                f"{mismatch.message}{advice if PROMISE_KEY_HEADER in info.headers else ''}"
+            )
             raise InvalidRequest(message, detail=mismatch.detail) from mismatch
         return value
 

@@ -53,13 +53,25 @@ def measure_provider(nodes: int, seconds: float) -> Iterator[Measurement]:
     accepted = [tokens for called_at, tokens in provider.accepted if called_at < end]
     call_count = len(provider.accepted) + provider.rejected
     yield Measurement(
-        SCENARIO, "Provider's token capacity used", 100 * sum(accepted) / capacity, "%", 88, "higher",
-        f"{len(accepted):,} calls in {seconds:g} s", is_headline=True,
-    )  # fmt: skip
+        SCENARIO,
+        "Provider's token capacity used",
+        100 * sum(accepted) / capacity,
+        "%",
+        88,
+        "higher",
+        f"{len(accepted):,} calls in {seconds:g} s",
+        is_headline=True,
+    )
     yield Measurement(
-        SCENARIO, "Calls that got a 429", 100 * provider.rejected / call_count, "%", 1, "lower",
-        f"{provider.rejected} of {call_count:,}", is_headline=True,
-    )  # fmt: skip
+        SCENARIO,
+        "Calls that got a 429",
+        100 * provider.rejected / call_count,
+        "%",
+        1,
+        "lower",
+        f"{provider.rejected} of {call_count:,}",
+        is_headline=True,
+    )
 
 
 def measure_priorities(nodes: int, free_count: int) -> Iterator[Measurement]:
@@ -68,9 +80,15 @@ def measure_priorities(nodes: int, free_count: int) -> Iterator[Measurement]:
         with _start_cluster(nodes) as cluster:
             paid, free = _count_starts_while_paid_wait(cluster, task, free_count)
         yield Measurement(
-            SCENARIO, f"Paid tasks' share of the starts behind {free_count:,} free ones, {label}",
-            100 * paid / (paid + free), "%", 90, "higher", f"{paid} paid, {free} free", is_headline=True,
-        )  # fmt: skip
+            SCENARIO,
+            f"Paid tasks' share of the starts behind {free_count:,} free ones, {label}",
+            100 * paid / (paid + free),
+            "%",
+            90,
+            "higher",
+            f"{paid} paid, {free} free",
+            is_headline=True,
+        )
 
 
 def measure_batches(nodes: int, item_count: int) -> Iterator[Measurement]:
@@ -86,9 +104,15 @@ def measure_batches(nodes: int, item_count: int) -> Iterator[Measurement]:
         cluster.wait_until(lambda: cluster.count_tasks()["completed"] == item_count, "the batches did not finish")
         sizes = [int(line) for line in path.read_text("ascii").split()]
     yield Measurement(
-        SCENARIO, f"Mean size of batches of up to {limited_tasks.BATCH_SIZE}, {BATCH_WORKERS} workers",
-        statistics.mean(sizes), "items", 60, "higher", f"{len(sizes)} batches", is_headline=True,
-    )  # fmt: skip
+        SCENARIO,
+        f"Mean size of batches of up to {limited_tasks.BATCH_SIZE}, {BATCH_WORKERS} workers",
+        statistics.mean(sizes),
+        "items",
+        60,
+        "higher",
+        f"{len(sizes)} batches",
+        is_headline=True,
+    )
 
 
 @contextmanager

@@ -301,8 +301,14 @@ def iter_encoded_specs(plan: LoadPlan) -> Iterator[bytes]:
 
 
 KINDS = {
-    "one": submit_singly, "reads": read_singly, "singles": submit_over_many_connections, "many": submit_batches, "feed": feed, "app-one": submit_singly_with_app, "app-feed": feed_with_app,
-}  # fmt: skip
+    "one": submit_singly,
+    "reads": read_singly,
+    "singles": submit_over_many_connections,
+    "many": submit_batches,
+    "feed": feed,
+    "app-one": submit_singly_with_app,
+    "app-feed": feed_with_app,
+}
 
 
 if __name__ == "__main__":

@@ -153,7 +153,9 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--seconds",
         type=_parse_seconds,
-        help="duration of each load phase in seconds (default: 10); scenarios S5, S9 and steady run three times as long",
+        help=(
+            "duration of each load phase in seconds (default: 10); scenarios S5, S9 and steady run three times as long"
+        ),
     )
     return parser
 

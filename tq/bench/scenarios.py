@@ -91,9 +91,20 @@ class Scale:
 
 FULL = Scale()
 QUICK = Scale(
-    seconds=0.5, work_seconds=1.0, samples=20, backlog_tasks=2_000, memory_backlogs=(0, 1_000), drain_tasks=1_000, apply_tasks=500, feature_tasks=500,
-    idle_seconds=0.5, provider_seconds=2.0, kills=2, offered_rates=(250,), retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
-)  # fmt: skip
+    seconds=0.5,
+    work_seconds=1.0,
+    samples=20,
+    backlog_tasks=2_000,
+    memory_backlogs=(0, 1_000),
+    drain_tasks=1_000,
+    apply_tasks=500,
+    feature_tasks=500,
+    idle_seconds=0.5,
+    provider_seconds=2.0,
+    kills=2,
+    offered_rates=(250,),
+    retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
+)
 
 Scenario = Callable[[Scale], Iterator[Measurement]]
 
@@ -121,9 +132,15 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
     yield Measurement("S1", "p50", load.p50_ms, "ms", None, "lower")
     yield Measurement("S1", "p99", load.p99_ms, "ms", scale.pick_target(single_node=10, cluster=50), "lower")
     yield Measurement(
-        "S1", "Single reads, 1 client", read.tasks / read.seconds, "/s", None, "higher",
-        f"p50 {read.p50_ms:.2f} ms, p99 {read.p99_ms:.2f}", is_headline=True,
-    )  # fmt: skip
+        "S1",
+        "Single reads, 1 client",
+        read.tasks / read.seconds,
+        "/s",
+        None,
+        "higher",
+        f"p50 {read.p50_ms:.2f} ms, p99 {read.p99_ms:.2f}",
+        is_headline=True,
+    )
     with BenchCluster(scale.nodes) as cluster:
         (load,) = cluster.run_load("app-one", scale.seconds)
     note = f"p50 {load.p50_ms:.2f} ms, p99 {load.p99_ms:.2f}"
@@ -205,9 +222,14 @@ def measure_latency(scale: Scale) -> Iterator[Measurement]:
                 start_delays.append(float(info.result or b"") - submitted_at)
     to_result, to_start = summarize_latencies(times), summarize_latencies(start_delays)
     yield Measurement(
-        "S4", "Latency from submission to result, 1 ms task, p50", to_result.p50_ms, "ms", None, "lower",
+        "S4",
+        "Latency from submission to result, 1 ms task, p50",
+        to_result.p50_ms,
+        "ms",
+        None,
+        "lower",
         is_headline=True,
-    )  # fmt: skip
+    )
     yield Measurement("S4", "p99", to_result.p99_ms, "ms", 500, "lower")
     note = f"p50 {to_start.p50_ms:.2f} ms; includes the submission's disk sync"
     yield Measurement(
@@ -280,9 +302,15 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         run = run_end_to_end(cluster, scale, NOOP)
         syncs = cluster.describe_syncs()
     yield Measurement(
-        "S5", "End-to-end throughput, async handler", run.per_second, "tasks/s", scale.pick_target(single_node=5_000, cluster=None),
-        "higher", syncs, is_headline=True,
-    )  # fmt: skip
+        "S5",
+        "End-to-end throughput, async handler",
+        run.per_second,
+        "tasks/s",
+        scale.pick_target(single_node=5_000, cluster=None),
+        "higher",
+        syncs,
+        is_headline=True,
+    )
     yield Measurement("S5", "Submission latency, p99", run.submit.p99_ms, "ms", None, "lower")
     yield Measurement(
         "S5",
@@ -317,17 +345,29 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         f"submission p99 {run.submit.p99_ms:.1f} ms"
     )
     yield Measurement(
-        "S5", "End-to-end throughput, async @app.task with JSON", run.per_second, "tasks/s", None,
-        "higher", note, is_headline=True,
-    )  # fmt: skip
+        "S5",
+        "End-to-end throughput, async @app.task with JSON",
+        run.per_second,
+        "tasks/s",
+        None,
+        "higher",
+        note,
+        is_headline=True,
+    )
     for kind, name in (("async", NOOP), ("thread", NOOP_THREAD)):
         with BenchCluster(scale.nodes) as cluster:
             cluster.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
             run = run_end_to_end(cluster, scale, name)
         yield Measurement(
-            "S5", f"One worker with default settings, {kind} handler", run.per_second, "tasks/s", None,
-            "higher", f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs per task", is_headline=True,
-        )  # fmt: skip
+            "S5",
+            f"One worker with default settings, {kind} handler",
+            run.per_second,
+            "tasks/s",
+            None,
+            "higher",
+            f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs per task",
+            is_headline=True,
+        )
 
 
 def measure_memory(scale: Scale) -> Iterator[Measurement]:
@@ -368,9 +408,15 @@ def measure_failover(scale: Scale) -> Iterator[Measurement]:
         times = sorted(failover.measure_failovers_ms(scale.nodes, profile, scale.kills))
         note = " ".join(f"{time_ms:.0f}" for time_ms in times)
         yield Measurement(
-            "S7", f"{label}, profile {profile}, median of {len(times)}", statistics.median(times), "ms",
-            None, "lower", note, is_headline=True,
-        )  # fmt: skip
+            "S7",
+            f"{label}, profile {profile}, median of {len(times)}",
+            statistics.median(times),
+            "ms",
+            None,
+            "lower",
+            note,
+            is_headline=True,
+        )
         yield Measurement("S7", "Maximum", times[-1], "ms", None, "lower")
 
 
@@ -391,11 +437,19 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
         bulk_rate = sum_rates(cluster.finish_load(bulk, scale.seconds))
         cluster.start_workers(WORKERS, SLOTS)
         with_backlog = run_end_to_end(cluster, scale, NOOP)
-    note = f"{with_backlog.per_second:,.0f}/s, baseline {baseline.per_second:,.0f}/s; broker {with_backlog.broker_us:.0f} µs per task"
+    note = (
+        f"{with_backlog.per_second:,.0f}/s, baseline {baseline.per_second:,.0f}/s; "
+        f"broker {with_backlog.broker_us:.0f} µs per task"
+    )
     yield Measurement(
-        "S9", f"Throughput with a backlog of {scale.backlog_tasks:,} tasks, relative to S5", with_backlog.per_second / baseline.per_second, "",
-        None, "higher", note,
-    )  # fmt: skip
+        "S9",
+        f"Throughput with a backlog of {scale.backlog_tasks:,} tasks, relative to S5",
+        with_backlog.per_second / baseline.per_second,
+        "",
+        None,
+        "higher",
+        note,
+    )
     note = f"{single.tasks / single.seconds:,.0f}/s, alongside {bulk_rate:,.0f}/s in batches"
     yield Measurement(
         "S9",
@@ -417,17 +471,35 @@ def measure_steady_state(scale: Scale) -> Iterator[Measurement]:
         cluster.start_workers(WORKERS, SLOTS)
         steady = steady_state.Load(cluster, scale.retention).measure_steady_state(scale.work_seconds)
     yield Measurement(
-        "steady", "End-to-end throughput in the steady state", steady.per_second, "tasks/s", None, "higher",
-        steady.describe(), is_headline=True, without=empty.per_second,
-    )  # fmt: skip
+        "steady",
+        "End-to-end throughput in the steady state",
+        steady.per_second,
+        "tasks/s",
+        None,
+        "higher",
+        steady.describe(),
+        is_headline=True,
+        without=empty.per_second,
+    )
     yield Measurement(
-        "steady", "Broker CPU time per task in the steady state", steady.broker_us, "µs", None, "lower",
-        is_headline=True, without=empty.broker_us,
-    )  # fmt: skip
+        "steady",
+        "Broker CPU time per task in the steady state",
+        steady.broker_us,
+        "µs",
+        None,
+        "lower",
+        is_headline=True,
+        without=empty.broker_us,
+    )
     yield Measurement(
-        "steady", "Broker CPU time per task, steady state ÷ empty store", steady.broker_us / empty.broker_us, "", None,
-        "lower", is_headline=True,
-    )  # fmt: skip
+        "steady",
+        "Broker CPU time per task, steady state ÷ empty store",
+        steady.broker_us / empty.broker_us,
+        "",
+        None,
+        "lower",
+        is_headline=True,
+    )
 
 
 def measure_capacity(scale: Scale) -> Iterator[Measurement]:
@@ -519,7 +591,7 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
         note = f"broker {broker_us:.0f} µs per task, baseline {baseline_us:.0f}"
         yield Measurement(
             "tls", f"{prefix}: {label}", per_second, "/s", None, "higher", note, is_headline=True, without=baseline
-        )  # fmt: skip
+        )
 
 
 def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
@@ -552,9 +624,16 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
             flood_us_per_second = per_second * (broker_us - baseline_us)
             flood_cpu_percent = 100 * flood_us_per_second / 1e6
             yield Measurement(
-                "flood", f"{prefix} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
-                f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; the flood uses {flood_cpu_percent:.0f} % of a core", without=baseline,
-            )  # fmt: skip
+                "flood",
+                f"{prefix} ({count:,} connections, {kind})",
+                per_second,
+                "/s",
+                None,
+                "higher",
+                f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; "
+                f"the flood uses {flood_cpu_percent:.0f} % of a core",
+                without=baseline,
+            )
 
 
 def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
@@ -598,9 +677,14 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
         elections = cluster.client.stats()["raft"]["term"] - term
     baseline, with_browsers = statistics.mean(baseline_rates), statistics.mean(rates_with_users)
     yield Measurement(
-        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", None, "lower",
+        "browsers",
+        f"S5 throughput lost to {BROWSERS} web UI users",
+        100 * (1 - with_browsers / baseline),
+        "%",
+        None,
+        "lower",
         f"{with_browsers:,.0f} tasks/s, baseline {baseline:,.0f}; {elections} elections; {page_summary}",
-    )  # fmt: skip
+    )
 
 
 def _submit_during_flood(
@@ -644,7 +728,23 @@ def sum_rates(loads: Sequence[LoadResult]) -> float:
 
 
 SCENARIOS: dict[str, Scenario] = {
-    "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog, "steady": measure_steady_state,
-    "tls": measure_tls, "flood": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
-    "capacity": measure_capacity, "limits": measure_limits, "tenants": measure_tenants,
-}  # fmt: skip
+    "S1": measure_single_client,
+    "S1c": measure_many_connections,
+    "S2": measure_batches,
+    "S3": measure_drain,
+    "S4": measure_latency,
+    "S5": measure_throughput,
+    "S6": measure_memory,
+    "S7": measure_failover,
+    "S9": measure_backlog,
+    "steady": measure_steady_state,
+    "tls": measure_tls,
+    "flood": measure_connection_flood,
+    "browsers": measure_web_ui_load,
+    "apply": measure_apply,
+    "features": measure_features,
+    "idle": measure_idle,
+    "capacity": measure_capacity,
+    "limits": measure_limits,
+    "tenants": measure_tenants,
+}

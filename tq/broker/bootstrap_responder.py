@@ -49,11 +49,17 @@ class BootstrapResponder:
     """
 
     def __init__(
-        self, config: Config, clock: Clock, awaited_nodes: Callable[[], Sequence[str]], peer_states: Callable[[], PeerStates],
-        admin_keys: AdminKeys = no_admin_keys, revision: Callable[[], str | None] = lambda: None,
-        is_joining: Callable[[], bool] = lambda: False, leader_address: Callable[[], str | None] = lambda: None,
+        self,
+        config: Config,
+        clock: Clock,
+        awaited_nodes: Callable[[], Sequence[str]],
+        peer_states: Callable[[], PeerStates],
+        admin_keys: AdminKeys = no_admin_keys,
+        revision: Callable[[], str | None] = lambda: None,
+        is_joining: Callable[[], bool] = lambda: False,
+        leader_address: Callable[[], str | None] = lambda: None,
         obstacle: Callable[[], str | None] = lambda: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.config = config
         self.connections: dict[Connection, None] = {}  # The open client connections, as an ordered set.
         self.unflushed: dict[Connection, None] = {}  # The connections that have output to write.
@@ -133,8 +139,8 @@ class BootstrapResponder:
             if self._leader_address() is not None:
                 return f"{node_id} is waiting to be added to the cluster. Run `tq cluster add {node_id}`"
             return (
-                f"{node_id} is waiting to be added to a cluster, but has not found its leader yet. Start that cluster's "
-                "nodes. To form a new cluster instead, list 1, 3, 5 or 7 nodes in cluster.peers"
+                f"{node_id} is waiting to be added to a cluster, but has not found its leader yet. "
+                "Start that cluster's nodes. To form a new cluster instead, list 1, 3, 5 or 7 nodes in cluster.peers"
             )
         reasons = [f"{id} ({_wait_reason(state)})" for id, state in peer_states.items()]
         return (

@@ -34,9 +34,15 @@ REMOVED_PEER_LINGER_MS: Final = 5_000
 
 
 def new_node(
-    config: Config, identity: Identity, disk: Disk, clock: Clock, random: Random, sync: SyncStrategy, applied_index: int,
+    config: Config,
+    identity: Identity,
+    disk: Disk,
+    clock: Clock,
+    random: Random,
+    sync: SyncStrategy,
+    applied_index: int,
     **overrides: Any,
-) -> Node:  # fmt: skip
+) -> Node:
     """Create this member's Raft node from the configuration. ``overrides`` replaces configured arguments of ``Node``.
 
     ``identity`` is the node's persistent record. It lists the cluster's initial members, and shows whether this node
@@ -50,10 +56,17 @@ def new_node(
         "keep_bytes": config.storage.log_keep_bytes,
     }
     node = Node(
-        node_id=config.node.id, peers=list(identity.initial_members), disk=disk, clock=clock,
-        random=random, sync=sync, applied_index=applied_index, is_joiner=identity.is_joiner, initial_members=identity.initial_members,
+        node_id=config.node.id,
+        peers=list(identity.initial_members),
+        disk=disk,
+        clock=clock,
+        random=random,
+        sync=sync,
+        applied_index=applied_index,
+        is_joiner=identity.is_joiner,
+        initial_members=identity.initial_members,
         **(configured | overrides),
-    )  # fmt: skip
+    )
     identity.mark_log_created()
     node.membership.set_removed(is_removed=identity.is_removed)
     node.membership.on_removed = lambda: identity.set_removed(is_removed=node.membership.is_removed)

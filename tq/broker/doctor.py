@@ -105,7 +105,10 @@ def _check_open_file_limit(config: Config) -> Finding:
         possible = compute_budget(descriptors, configured, max(0, len(config.cluster.peers) - 1)).clients
     except ConfigError as error:
         return Finding("descriptors", error.message, is_problem=True)
-    text = f"the open file limit is {descriptors}, which is enough for {possible} of the {configured} configured connections"
+    text = (
+        f"the open file limit is {descriptors}, which is enough for {possible} of the {configured} "
+        "configured connections"
+    )
     return Finding(
         "descriptors",
         text
@@ -163,8 +166,8 @@ def _check_free_space(disk: RealDisk, config: Config) -> Finding:
     if free >= free_bytes_min:
         return Finding("disk", text)
     text += (
-        f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB (limits.disk_free_min_bytes). Free some "
-        "space, or run `tq purge`"
+        f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB "
+        "(limits.disk_free_min_bytes). Free some space, or run `tq purge`"
     )
     return Finding("disk", text, is_problem=True)
 

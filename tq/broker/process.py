@@ -54,9 +54,18 @@ class BrokerProcess:
     """The state that lasts for the whole broker process, and its phases: waiting for the cluster, then serving."""
 
     def __init__(
-        self, config: Config, disk: RealDisk, identity: Identity, peers: PeerNetwork | None, clients: list[socket], connection_limits: ConnectionLimits,
-        tls: ClientTls | None, clock: RealClock, random: RealRandom, web_launcher: WebLauncher,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        disk: RealDisk,
+        identity: Identity,
+        peers: PeerNetwork | None,
+        clients: list[socket],
+        connection_limits: ConnectionLimits,
+        tls: ClientTls | None,
+        clock: RealClock,
+        random: RealRandom,
+        web_launcher: WebLauncher,
+    ) -> None:
         self.config = config
         self.disk = disk
         self.identity = identity
@@ -231,9 +240,9 @@ class BrokerProcess:
             peer_ids = [id for id in node.membership.members if id != config.node.id]
             if self.peers is None and peer_ids:
                 raise ConfigError(
-                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {join_names(peer_ids)}. List "
-                    "all members in cluster.peers, including this node, and set cluster.secret_file to the cluster's "
-                    "secret"
+                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with "
+                    f"{join_names(peer_ids)}. List all members in cluster.peers, including this node, "
+                    "and set cluster.secret_file to the cluster's secret"
                 )
             if self.peers is not None:
                 if await self._contact_peers(self.peers, node):
@@ -356,9 +365,18 @@ class BrokerProcess:
         assert cluster_id is not None
         send = send_nowhere if self.peers is None else self.peers.table.send
         return Broker(
-            self.config, store, node, self.disk, self.clock, self.random, cluster_id, send, new_background=ThreadRunner,
-            admin_keys=self.admin_file.keys, secrets=() if self.peers is None else self.peers.secrets,
-        )  # fmt: skip
+            self.config,
+            store,
+            node,
+            self.disk,
+            self.clock,
+            self.random,
+            cluster_id,
+            send,
+            new_background=ThreadRunner,
+            admin_keys=self.admin_file.keys,
+            secrets=() if self.peers is None else self.peers.secrets,
+        )
 
 
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:

@@ -86,7 +86,8 @@ def reset_node(config: Config, reset: Reset) -> None:
     finally:
         disk.unlock()
     structlog.get_logger("tq.broker").warning(
-        "this node was removed from the cluster or is being repaired. It moved its old files aside and is restarting as a new node",
+        "this node was removed from the cluster or is being repaired. "
+        "It moved its old files aside and is restarting as a new node",
         node=config.node.id,
         files=lost_directory,
     )
@@ -117,9 +118,14 @@ async def serve(config: Config) -> Reset | None:
         # If a reset of the data directory was interrupted, finish moving the old files aside.
         rebuild.resume(disk, random)
         identity = Identity(
-            disk, random, node_id=config.node.id, peers=node_ids, has_journal=has_journal(disk),
-            may_bootstrap=config.cluster.bootstrap == "true", delays_bootstrap=True,
-        )  # fmt: skip
+            disk,
+            random,
+            node_id=config.node.id,
+            peers=node_ids,
+            has_journal=has_journal(disk),
+            may_bootstrap=config.cluster.bootstrap == "true",
+            delays_bootstrap=True,
+        )
 
         def listeners(field: str, address: str) -> list[socket]:
             return [stack.enter_context(listener) for listener in addresses.open_listeners(field, address)]

@@ -450,10 +450,19 @@ def hyphenate_ids(text: str) -> str:
 
 
 FIELD_PARAMETERS = {
-    "timeout": "attempt_timeout", "retry.max_attempts": "max_attempts", "unique.key": "unique", "tags": "tag", "headers": "header",
-    "filter.id_prefix": "id", "finished_keep": "keep_finished", "dead_keep": "keep_dead", "to": "node",
-    "created_since": "since", "created_until": "until", "ended_until": "older_than",
-}  # fmt: skip
+    "timeout": "attempt_timeout",
+    "retry.max_attempts": "max_attempts",
+    "unique.key": "unique",
+    "tags": "tag",
+    "headers": "header",
+    "filter.id_prefix": "id",
+    "finished_keep": "keep_finished",
+    "dead_keep": "keep_dead",
+    "to": "node",
+    "created_since": "since",
+    "created_until": "until",
+    "ended_until": "older_than",
+}
 """The command parameter for each request field whose name differs from it."""
 
 

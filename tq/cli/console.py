@@ -135,8 +135,11 @@ def _wrap_line(line: str, width: int, indent: int) -> str:
 
 
 _WRAP_OPTIONS: dict[str, Any] = {
-    "break_long_words": False, "break_on_hyphens": False, "drop_whitespace": True, "replace_whitespace": False,
-}  # fmt: skip
+    "break_long_words": False,
+    "break_on_hyphens": False,
+    "drop_whitespace": True,
+    "replace_whitespace": False,
+}
 
 _WRITERS: Final = (echo.__code__, echo_bytes.__code__, typer.echo.__code__)
 

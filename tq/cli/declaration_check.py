@@ -14,13 +14,13 @@ _MANIFEST_ADVICE: Final = "At the maximum, the longest unused manifests are dele
 _TABLES: Final = {
     "hooks": (
         "pairs of task type and queue with a hook",
-        "At the maximum, a worker that adds pairs exits unless they can replace unused ones. Reuse queue names, or delete "
-        "old hooks with `tq hooks remove`",
+        "At the maximum, a worker that adds pairs exits unless they can replace unused ones. "
+        "Reuse queue names, or delete old hooks with `tq hooks remove`",
     ),
     "limits": (
         "named limits",
-        "At the maximum, a worker that adds limits exits unless they can replace retired ones. Use one limit with keys, "
-        "or delete old limits with `tq limits unset`",
+        "At the maximum, a worker that adds limits exits unless they can replace retired ones. "
+        "Use one limit with keys, or delete old limits with `tq limits unset`",
     ),
     "offers": (
         "named limits up to which submitters can declare new ones",
@@ -46,8 +46,8 @@ def describe(note: DeclarationNote) -> str | None:
         )
     if kind == "retired_limit":
         return (
-            f"{_describe_use(note)} because it is retired. To enforce it, declare it in the workers' code, or delete it "
-            f"with `{command('tq limits unset {}', name)}` so that the submitter's value applies"
+            f"{_describe_use(note)} because it is retired. To enforce it, declare it in the workers' code, "
+            f"or delete it with `{command('tq limits unset {}', name)}` so that the submitter's value applies"
         )
     if kind == "undeclared_limit":
         return (

@@ -16,13 +16,28 @@ from tq.cli.options.filters import FilterOptions
 
 TOPICS: Final = {
     "Run": ("dev", "worker", "broker", "web", "outbox"),
-    "Tasks": ("submit", "status", "list", "explain", "stream", "values", "complete", "signal", "cancel", "retry", "run-again", "resolve", "purge", "jobs"),
+    "Tasks": (
+        "submit",
+        "status",
+        "list",
+        "explain",
+        "stream",
+        "values",
+        "complete",
+        "signal",
+        "cancel",
+        "retry",
+        "run-again",
+        "resolve",
+        "purge",
+        "jobs",
+    ),
     "Queues and schedules": ("queues", "queue-depth", "limits", "cron", "hooks"),
     "Monitoring": ("workers", "failures", "events", "history", "stats"),
     "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore", "compact"),
     "Security": ("keys", "certs", "audit"),
     "Testing": ("replay", "verify", "bench"),
-}  # fmt: skip
+}
 """All top-level commands, by their section in ``tq --help``. ``main.py`` loads the commands that are listed here."""
 CONNECTION_FLAGS: Final = frozenset(
     {"--brokers", "--api-key-file", "--api-key", "--ca-file", "--insecure", "--timeout"}

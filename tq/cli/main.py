@@ -14,7 +14,14 @@ from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
 from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
 from tq.cli.help_layout import TOPICS, Root, apply_layout
 
-SHARED_MODULES = {"status": "tasks", "list": "tasks", "retry": "retry_purge", "purge": "retry_purge", "cluster-status": "cluster", "audit": "keys"}  # fmt: skip
+SHARED_MODULES = {
+    "status": "tasks",
+    "list": "tasks",
+    "retry": "retry_purge",
+    "purge": "retry_purge",
+    "cluster-status": "cluster",
+    "audit": "keys",
+}
 """The modules of the commands that do not have one with their own name."""
 COMMANDS = {name: SHARED_MODULES.get(name, name.replace("-", "_")) for names in TOPICS.values() for name in names}
 """The module in ``tq.cli.commands`` that defines each command."""

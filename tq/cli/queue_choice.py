@@ -55,7 +55,8 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
         chosen = served_queues[0] if len(served_queues) == 1 else _find_recent_queue(client, type, served_queues)
         return QueueChoice(
             chosen,
-            f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue{_QUEUE_ADVICE}",
+            f"submitted to queue {chosen}, because the workers that run {type} take tasks from that "
+            f"queue{_QUEUE_ADVICE}",
         )
     hint = describe_similar_work(workers, type)
     return QueueChoice(

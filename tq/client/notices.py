@@ -62,14 +62,18 @@ class Notices:
         self._log.warning(
             "tq is still waiting for %s, which failed with %s: %.200r and will be retried. `tq status -v %s` shows the "
             "traceback.",
-            type_, error_type, message, id,
-        )  # fmt: skip
+            type_,
+            error_type,
+            message,
+            id,
+        )
 
     def on_bad_arguments(self, type_: str, explanation: str) -> None:
         self._log.warning(
             "tq is still waiting for %s (%s). Correct the arguments, or restart the worker with the current code.",
-            type_, explanation,
-        )  # fmt: skip
+            type_,
+            explanation,
+        )
 
     def on_no_worker(self, type_: str, explanation: str) -> None:
         advice = "Start a worker with `tq worker MODULE`, under the module name that this program imports."

@@ -24,7 +24,10 @@ Moment = datetime.datetime | float
 """An absolute time: a timezone-aware datetime or a Unix timestamp in seconds."""
 
 SECONDS_FORMAT = "a number of seconds"
-NOT_UNICODE = "contains an unpaired surrogate, which is not valid Unicode (file names and JSON can have them). Replace it with `text.encode(errors='replace').decode()`"
+NOT_UNICODE = (
+    "contains an unpaired surrogate, which is not valid Unicode (file names and JSON can have them). "
+    "Replace it with `text.encode(errors='replace').decode()`"
+)
 DEPTH_MAX = 8
 
 

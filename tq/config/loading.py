@@ -22,9 +22,15 @@ from tq.util.suggest import find_closest
 from tq.util.units import describe_ambiguity, parse_bytes, parse_seconds
 
 PATH_SETTINGS = {
-    "auth.admin_key_file", "node.data_dir", "cluster.secret_file", "tls.ca_file", "tls.cert_file", "tls.key_file", "tls.client_cert_file",
+    "auth.admin_key_file",
+    "node.data_dir",
+    "cluster.secret_file",
+    "tls.ca_file",
+    "tls.cert_file",
+    "tls.key_file",
+    "tls.client_cert_file",
     "tls.client_key_file",
-}  # fmt: skip
+}
 
 
 INTEGER_DIGITS_MAX = 30
@@ -297,7 +303,8 @@ def _convert_peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
     for entry in value:
         if sorted(entry) != sorted(keys) or not all(isinstance(text, str) for text in entry.values()):
             raise ValueError(
-                f"{_format_value(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
+                f"{_format_value(entry)}: each node needs exactly the string fields {', '.join(keys)}, "
+                f"for example {PEERS_EXAMPLE}"
             )
         peers.append(PeerEntry(**entry))
     return tuple(peers)

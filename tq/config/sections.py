@@ -59,7 +59,8 @@ class NodeSection:
     listen: str = _setting(
         f"127.0.0.1:{limits.PORT_CLIENT}",
         "The address on which the node accepts clients and workers.",
-        "If other machines can reach this address, clients need [TLS and an API key](../operations/security.md) by default.",
+        "If other machines can reach this address, clients need [TLS and an API "
+        "key](../operations/security.md) by default.",
         validator=validate_address,
     )
     advertise: str = _setting(
@@ -168,8 +169,8 @@ class ClusterSection:
         limits.DOWNGRADE_WINDOW_MS_DEFAULT,
         "How long after the upgrade of its last node a cluster keeps the log format of the previous release.",
         "The cluster then switches to the newest format, which makes retention cheaper and "
-        "[ends downgrades](../releases/upgrading.md#mixed-versions-and-downgrades). The leader's value applies, and a single "
-        "node uses it too. Use 0 to switch immediately.",
+        "[ends downgrades](../releases/upgrading.md#mixed-versions-and-downgrades). The leader's value applies, "
+        "and a single node uses it too. Use 0 to switch immediately.",
         validator=Between(0, limits.DURATION_MS_MAX),
     )
 
@@ -253,8 +254,8 @@ class StorageSection:
     sync: Literal["inline", "thread", "auto"] = _setting(
         "auto",
         "Whether the journal is synced to disk on the event loop or in a separate thread.",
-        "`inline` always [syncs](../internals/raft.md#sync) on the event loop, and `thread` always uses the thread. `auto` uses "
-        "the thread when the disk is slow.",
+        "`inline` always [syncs](../internals/raft.md#sync) on the event loop, and `thread` always uses the thread. "
+        "`auto` uses the thread when the disk is slow.",
     )
     checkpoint_ms: int = _setting(
         limits.CHECKPOINT_MS_DEFAULT,
@@ -266,8 +267,8 @@ class StorageSection:
     log_keep_bytes: int = _setting(
         limits.RAFT_KEEP_BYTES,
         "How much of the Raft log is kept so that unavailable nodes can catch up.",
-        "A node that falls further behind receives a [snapshot](../internals/raft.md#snapshots), which is a copy of the whole "
-        "state. The setting applies only to clusters.",
+        "A node that falls further behind receives a [snapshot](../internals/raft.md#snapshots), "
+        "which is a copy of the whole state. The setting applies only to clusters.",
         validator=Between(limits.MIB, 1 << 40),
     )
     remote_disk: Literal["refuse", "allow"] = _setting(
@@ -488,8 +489,9 @@ class Config:
         peers = self.cluster.peers
         if not self.tls.is_enabled:
             for field, address in [
-                ("node.peer_listen", self.node.peer_listen), *(("cluster.peers: peer", entry.peer) for entry in peers)
-            ]:  # fmt: skip
+                ("node.peer_listen", self.node.peer_listen),
+                *(("cluster.peers: peer", entry.peer) for entry in peers),
+            ]:
                 if not is_loopback(address):
                     raise ValueError(
                         f'{field} = "{address}": nodes on different machines need TLS. '

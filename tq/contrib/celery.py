@@ -80,9 +80,20 @@ __all__ = [
     "translate_submit_options",
 ]
 
-_UNSUPPORTED_EXPORTS: Final = frozenset({
-    "Task", "bugreport", "current_app", "current_task", "maybe_signature", "shared_task", "signature", "subtask", "xmap", "xstarmap",
-})  # fmt: skip
+_UNSUPPORTED_EXPORTS: Final = frozenset(
+    {
+        "Task",
+        "bugreport",
+        "current_app",
+        "current_task",
+        "maybe_signature",
+        "shared_task",
+        "signature",
+        "subtask",
+        "xmap",
+        "xstarmap",
+    }
+)
 if not TYPE_CHECKING:  # Type checkers would accept any name if they saw this function.
 
     def __getattr__(name: str) -> Any:

@@ -19,9 +19,13 @@ BACKOFF_MAX_DEFAULT: Final = 600.0
 JITTER_FRACTION: Final = 0.5
 
 _FIXED_OPTIONS: Final = {
-    "acks_late": True, "acks_on_failure_or_timeout": True, "reject_on_worker_lost": True, "track_started": True,
-    "serializer": "json", "store_errors_even_if_ignored": True,
-}  # fmt: skip
+    "acks_late": True,
+    "acks_on_failure_or_timeout": True,
+    "reject_on_worker_lost": True,
+    "track_started": True,
+    "serializer": "json",
+    "store_errors_even_if_ignored": True,
+}
 """Celery options whose value is fixed in tq. The same value is accepted, and any other is rejected."""
 
 

@@ -27,9 +27,12 @@ from tq.model.views import AttemptError
 
 PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED = "PENDING", "STARTED", "RETRY", "SUCCESS", "FAILURE", "REVOKED"
 _STATES: Final = {
-    **dict.fromkeys(STATE_NAMES, PENDING), **dict.fromkeys(FINAL_STATE_NAMES, REVOKED),
-    "running": STARTED, "completed": SUCCESS, "dead": FAILURE,
-}  # fmt: skip
+    **dict.fromkeys(STATE_NAMES, PENDING),
+    **dict.fromkeys(FINAL_STATE_NAMES, REVOKED),
+    "running": STARTED,
+    "completed": SUCCESS,
+    "dead": FAILURE,
+}
 
 
 class AsyncResult(CeleryEmulation):

@@ -29,17 +29,32 @@ from tq.app.app import App
 from tq.errors import TqError
 
 STATUS: Final = {
-    "INVALID": 422, "TOO_LARGE": 413, "NOT_FOUND": 404, "CONFLICT": 409, "INVALID_STATE": 409,
-    "QUEUE_FULL": 429, "RATE_LIMITED": 429, "BACKPRESSURE": 503, "DISK_FULL": 503, "NOT_LEADER": 503,
-    "UNAVAILABLE": 503, "WAIT_TIMEOUT": 504, "UNAUTHENTICATED": 401, "PERMISSION_DENIED": 403,
-}  # fmt: skip
+    "INVALID": 422,
+    "TOO_LARGE": 413,
+    "NOT_FOUND": 404,
+    "CONFLICT": 409,
+    "INVALID_STATE": 409,
+    "QUEUE_FULL": 429,
+    "RATE_LIMITED": 429,
+    "BACKPRESSURE": 503,
+    "DISK_FULL": 503,
+    "NOT_LEADER": 503,
+    "UNAVAILABLE": 503,
+    "WAIT_TIMEOUT": 504,
+    "UNAUTHENTICATED": 401,
+    "PERMISSION_DENIED": 403,
+}
 """The HTTP status for each error code. Any other code gives 500."""
 RETRY_AFTER_S: Final = 1
 """The ``Retry-After`` value for errors that specify no delay."""
 _LOG_LEVELS: Final = {
-    404: logging.DEBUG, 504: logging.DEBUG,
-    409: logging.WARNING, 413: logging.WARNING, 422: logging.WARNING, 429: logging.WARNING,
-}  # fmt: skip
+    404: logging.DEBUG,
+    504: logging.DEBUG,
+    409: logging.WARNING,
+    413: logging.WARNING,
+    422: logging.WARNING,
+    429: logging.WARNING,
+}
 """The log level for each status that a site's visitors can cause. Any other status is logged as an error."""
 
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
@@ -97,7 +112,11 @@ async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
     retry_after_s = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after
     headers = {} if retry_after_s is None else {"Retry-After": str(max(1, math.ceil(retry_after_s)))}
     problem = {
-        "type": "about:blank", "title": type(error).__name__, "status": status, "detail": error.message, "code": error.code,
+        "type": "about:blank",
+        "title": type(error).__name__,
+        "status": status,
+        "detail": error.message,
+        "code": error.code,
         "retryable": error.retryable,
-    }  # fmt: skip
+    }
     return JSONResponse(problem, status, headers, media_type="application/problem+json")

@@ -25,7 +25,10 @@ def bootstrap_code(pipe_fd: int) -> str:
 
     ``pipe_fd`` is the read end of a pipe that closes when ``tq dev`` exits. The subprocess then terminates too.
     """
-    return f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe_fd}); from tq.cli.main import main; main()"
+    return (
+        f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe_fd}); "
+        "from tq.cli.main import main; main()"
+    )
 
 
 def watch_parent(pipe_fd: int) -> None:

@@ -215,9 +215,17 @@ def _join_addresses(nodes: Sequence[NodeAddresses]) -> str:
 def worker_command(options: DevOptions, nodes: Sequence[NodeAddresses]) -> list[str]:
     """Return the arguments of the ``tq worker`` command that ``tq dev`` runs."""
     command = [
-        "worker", options.module, "--brokers", _join_addresses(nodes), "--concurrency", str(options.concurrency),
-        "--drain", f"{DRAIN_S:g}", "--log-level", options.log_level,
-    ]  # fmt: skip
+        "worker",
+        options.module,
+        "--brokers",
+        _join_addresses(nodes),
+        "--concurrency",
+        str(options.concurrency),
+        "--drain",
+        f"{DRAIN_S:g}",
+        "--log-level",
+        options.log_level,
+    ]
     if options.queues is not None:
         command += ["--queues", options.queues]
     if options.outbox is not None:

@@ -16,7 +16,8 @@ SCHEDULE: Final = (
     Field(
         "overlap",
         "",
-        "What to do if the previous run is unfinished: skip the new run, queue it, cancel the previous run, or allow both.",
+        "What to do if the previous run is unfinished: skip the new run, queue it, cancel the previous run, "
+        "or allow both.",
         Choice(OVERLAPS),
     ),
     Field(
@@ -46,23 +47,89 @@ SCHEDULE: Final = (
 """The options of a schedule, in addition to its expression and time zone."""
 
 KEY: Final = (
-    Field("queues", "PATTERN", "Restrict the key to this queue, or to queues that match a pattern such as 'mail.*'. Can be repeated.", flag="queue", is_repeatable=True),
+    Field(
+        "queues",
+        "PATTERN",
+        "Restrict the key to this queue, or to queues that match a pattern such as 'mail.*'. Can be repeated.",
+        flag="queue",
+        is_repeatable=True,
+    ),
     Field("expires_in", "DURATION", "Expire the key after this duration, such as 90d.", Duration(), flag="expires"),
-    Field("rate", "N/s", "Limit the key's task submissions and other requests to this rate on each node, such as 500/s.", Integer(1, limits.KEY_RATE_MAX)),
-)  # fmt: skip
+    Field(
+        "rate",
+        "N/s",
+        "Limit the key's task submissions and other requests to this rate on each node, such as 500/s.",
+        Integer(1, limits.KEY_RATE_MAX),
+    ),
+)
 
 _CONCURRENCY: Final = Integer(1, limits.CONCURRENCY_MAX)
 QUEUE: Final = (
-    Field("max_length", "N|default", "Maximum number of queued tasks. Further submissions are rejected with QUEUE_FULL.", Integer()),
-    Field("timeout", "DURATION|default", "Default maximum run time of each attempt, for tasks that do not set their own.", Duration(), flag="attempt-timeout"),
-    Field("expires_in", "DURATION|default", "Expire tasks that have not started within this time, unless they set their own expiry.", Duration()),
-    Field("result_ttl", "DURATION|default", "How long to keep results, for tasks that do not set their own result TTL.", Duration(0)),
-    Field("retry", "N|default", "Maximum number of attempts, including the first, for tasks without their own retry policy.", flag="max-attempts"),
-    Field("finished_keep", "DURATION|default", "How long to keep completed, cancelled, expired and skipped tasks.", Duration(0), flag="keep-finished"),
-    Field("dead_keep", "DURATION|default", "How long to keep dead (permanently failed) tasks.", Duration(0), flag="keep-dead"),
-    Field("concurrency", "N|default", "Maximum number of the queue's tasks that run concurrently, across all workers.", _CONCURRENCY),
+    Field(
+        "max_length",
+        "N|default",
+        "Maximum number of queued tasks. Further submissions are rejected with QUEUE_FULL.",
+        Integer(),
+    ),
+    Field(
+        "timeout",
+        "DURATION|default",
+        "Default maximum run time of each attempt, for tasks that do not set their own.",
+        Duration(),
+        flag="attempt-timeout",
+    ),
+    Field(
+        "expires_in",
+        "DURATION|default",
+        "Expire tasks that have not started within this time, unless they set their own expiry.",
+        Duration(),
+    ),
+    Field(
+        "result_ttl",
+        "DURATION|default",
+        "How long to keep results, for tasks that do not set their own result TTL.",
+        Duration(0),
+    ),
+    Field(
+        "retry",
+        "N|default",
+        "Maximum number of attempts, including the first, for tasks without their own retry policy.",
+        flag="max-attempts",
+    ),
+    Field(
+        "finished_keep",
+        "DURATION|default",
+        "How long to keep completed, cancelled, expired and skipped tasks.",
+        Duration(0),
+        flag="keep-finished",
+    ),
+    Field(
+        "dead_keep",
+        "DURATION|default",
+        "How long to keep dead (permanently failed) tasks.",
+        Duration(0),
+        flag="keep-dead",
+    ),
+    Field(
+        "concurrency",
+        "N|default",
+        "Maximum number of the queue's tasks that run concurrently, across all workers.",
+        _CONCURRENCY,
+    ),
     Field("rate", "RATE|default", "Maximum rate at which the queue's tasks start, such as 100/s or 5/m."),
-    Field("key_concurrency", "N|default", "Maximum number of tasks that run concurrently for each concurrency key.", _CONCURRENCY),
+    Field(
+        "key_concurrency",
+        "N|default",
+        "Maximum number of tasks that run concurrently for each concurrency key.",
+        _CONCURRENCY,
+    ),
     Field("key_rate", "RATE|default", "Maximum rate at which tasks start for each rate key, such as 100/s or 5/m."),
-    Field("wait_max", "DURATION|default", "Prevent starvation. While a task has been pending for longer than this, every tenth assignment goes to the longest-pending task, regardless of priority.", Duration(), flag="max-wait"),
-)  # fmt: skip
+    Field(
+        "wait_max",
+        "DURATION|default",
+        "Prevent starvation. While a task has been pending for longer than this, "
+        "every tenth assignment goes to the longest-pending task, regardless of priority.",
+        Duration(),
+        flag="max-wait",
+    ),
+)

@@ -57,8 +57,13 @@ _LAST_MS: Final = (datetime(9999, 1, 1) - _EPOCH) // timedelta(milliseconds=1)
 _DAY_S: Final = DAY_MS // SECOND_MS
 _FIELDS: Final = ("minute", "hour", "day of the month", "month", "day of the week")
 _SIZES: Final = {
-    "second": (60, "s"), "minute": (60, "m"), "hour": (24, "h"), "day of the month": (31, "d"), "month": (12, ""), "day of the week": (7, ""),
-}  # fmt: skip
+    "second": (60, "s"),
+    "minute": (60, "m"),
+    "hour": (24, "h"),
+    "day of the month": (31, "d"),
+    "month": (12, ""),
+    "day of the week": (7, ""),
+}
 """The number of values of each cron field, and the corresponding unit of ``@every``."""
 _ONE_BASED_FIELDS: Final = ("day of the month", "month")
 _STEP: Final = re.compile(r"(?:\*|(\d+)(?:-(\d+))?)/(\d+)")
@@ -223,7 +228,10 @@ def describe_mistake(expression: str, zone: str, start_ms: int | None = None, en
             if mistake is not None:
                 return mistake
     if start_ms is not None and end_ms is not None and end_ms < start_ms:
-        return f"the schedule ends at {format_local_time(end_ms, zone)}, before it starts at {format_local_time(start_ms, zone)}"
+        return (
+            f"the schedule ends at {format_local_time(end_ms, zone)}, "
+            f"before it starts at {format_local_time(start_ms, zone)}"
+        )
     # Search from just before the start, because a run at the start itself counts.
     if timetable.next_after((start_ms or 0) - 1) is None:
         return "the schedule has no run between its start and its end"

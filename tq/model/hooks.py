@@ -18,8 +18,20 @@ HOOK_STATES: Final = tuple(name for name in STATE_NAMES if name in FINAL_STATE_N
 _ID_FIELD: Final = "id"
 _ORDER_KEY_PREFIX: Final = "tq-hook:"
 _TEMPLATE_FIELDS: Final = frozenset(
-    {"type", "queue", "priority", "delay_ms", "timeout_ms", "deadline_ms", "retry", "tags", "headers", "result_ttl_ms", "undo_after_ms"}
-)  # fmt: skip
+    {
+        "type",
+        "queue",
+        "priority",
+        "delay_ms",
+        "timeout_ms",
+        "deadline_ms",
+        "retry",
+        "tags",
+        "headers",
+        "result_ttl_ms",
+        "undo_after_ms",
+    }
+)
 _EMPTY_SPEC: Final = Spec(bytes(limits.ID_BYTES), "", b"")
 _parse_template: Final = lru_cache(maxsize=64)(parse)
 

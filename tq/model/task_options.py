@@ -45,8 +45,19 @@ class Option(enum.IntEnum):
 
 
 FIRST_FORMAT: Final[dict[int, int]] = {
-    Option.DEPENDS_ON: 3, Option.ORDER_KEY: 3, Option.CONCURRENCY_KEY: 3, Option.FAIR_KEY: 3, Option.INPUTS: 3, Option.RATE_KEY: 3, Option.UNIQUE_MS: 3, Option.DEBOUNCE: 3, Option.PROMISE: 4, Option.KEPT_FOR: 4, Option.UNDO_AFTER_MS: 4, Option.LIMITS: 6
-}  # fmt: skip
+    Option.DEPENDS_ON: 3,
+    Option.ORDER_KEY: 3,
+    Option.CONCURRENCY_KEY: 3,
+    Option.FAIR_KEY: 3,
+    Option.INPUTS: 3,
+    Option.RATE_KEY: 3,
+    Option.UNIQUE_MS: 3,
+    Option.DEBOUNCE: 3,
+    Option.PROMISE: 4,
+    Option.KEPT_FOR: 4,
+    Option.UNDO_AFTER_MS: 4,
+    Option.LIMITS: 6,
+}
 """The first log entry format that supports each option, if that is not 1 (see ``tq/statemachine/format_version.py``).
 
 An older node rejects the option, so all nodes must reject it in entries of an older format.

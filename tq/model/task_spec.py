@@ -542,9 +542,12 @@ _CHECKS: Final[dict[Option, Callable[[Any], Any]]] = {
 }
 """The validators of the options that are not a single string or duration."""
 _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
-    Option.TAGS: list, Option.HEADERS: dict, Option.CONCURRENCY_KEY: _pack_key, Option.RATE_KEY: _pack_key,
+    Option.TAGS: list,
+    Option.HEADERS: dict,
+    Option.CONCURRENCY_KEY: _pack_key,
+    Option.RATE_KEY: _pack_key,
     Option.LIMITS: uses_to_wire,
-}  # fmt: skip
+}
 """Converters for the options whose wire form differs from their form in ``Spec``."""
 
 
@@ -573,8 +576,12 @@ _RESERVED_OPTION_NAMES = {
 }
 _CONFLICTS_WITH_DEBOUNCE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.UNIQUE}
 _CONFLICTS_WITH_PROMISE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.DEBOUNCE} | {
-    Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.RATE_KEY, Option.FAIR_KEY, Option.LIMITS
-}  # fmt: skip
+    Option.ORDER_KEY,
+    Option.CONCURRENCY_KEY,
+    Option.RATE_KEY,
+    Option.FAIR_KEY,
+    Option.LIMITS,
+}
 _NEWEST_OPTION_FORMAT = max(FIRST_FORMAT.values(), default=1)
 
 

@@ -148,8 +148,8 @@ def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes:
         return ConfigError(f"{format_address(address)}: {WEB_SERVER_MESSAGE}")
     if error.reason in PLAINTEXT_REASONS:
         return ConfigError(
-            f"{format_address(address)} does not use TLS. Remove tqs://, tls= and ca_file= (TQ_CA_FILE), or set `clients = "
-            "true` in the broker's [tls] section. By default, a broker uses TLS only on addresses that other "
-            "machines can reach"
+            f"{format_address(address)} does not use TLS. Remove tqs://, tls= and ca_file= (TQ_CA_FILE), "
+            "or set `clients = true` in the broker's [tls] section. By default, "
+            "a broker uses TLS only on addresses that other machines can reach"
         )
     return None

@@ -21,10 +21,40 @@ from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
 CODES: Final = (
-    "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
-    "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
-    "blocked", "limited", "schedule_blocked", "replicas_disagree", "corrupt", "failing_worker", "rejected",
-)  # fmt: skip
+    "not_formed",
+    "no_majority",
+    "no_leader",
+    "node_down",
+    "refused",
+    "cut_off",
+    "disk",
+    "snapshot",
+    "clock",
+    "slow_disk",
+    "joining",
+    "warning",
+    "time_zones",
+    "versions",
+    "no_worker",
+    "behind",
+    "queue_full",
+    "paused",
+    "dead",
+    "stuck",
+    "removed",
+    "slow_copy",
+    "even",
+    "peers",
+    "waiting",
+    "diverged",
+    "blocked",
+    "limited",
+    "schedule_blocked",
+    "replicas_disagree",
+    "corrupt",
+    "failing_worker",
+    "rejected",
+)
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
 """If a served queue's oldest pending task has waited longer than this, there are too few workers."""
@@ -324,7 +354,10 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
     if queue.diverged:
-        text = f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: the code does not match the step history, or a value cannot be decoded"
+        text = (
+            f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: "
+            "the code does not match the step history, or a value cannot be decoded"
+        )
         action = "deploy matching code, or resolve the tasks"
         problems.append(Problem("diverged", "now", text, name, None, action, "tq resolve", count=queue.diverged))
     if settings.max_length is not None and queue.length >= settings.max_length:

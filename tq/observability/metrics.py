@@ -237,12 +237,12 @@ def _node_metrics(stats: NodeStats) -> Iterable[Metric]:
     yield Gauge("tq_raft_commit_index", "Highest committed log index", raft["commit_index"])
     yield Gauge("tq_raft_applied_index", "Highest applied log index", applier["applied_index"])
     yield Gauge(
-        "tq_raft_checkpointed_index", "Highest log index that the store has synced to disk", applier["checkpointed_index"]
-    )  # fmt: skip
+        "tq_raft_checkpointed_index",
+        "Highest log index that the store has synced to disk",
+        applier["checkpointed_index"],
+    )
     yield Gauge("tq_raft_fsync_seconds", "p99 duration of recent journal syncs", raft["sync_p99_ms"] / 1000)
-    yield Gauge(
-        "tq_checkpoint_seconds", "Duration of the last store checkpoint", applier["checkpoint_last_ms"] / 1000
-    )  # fmt: skip
+    yield Gauge("tq_checkpoint_seconds", "Duration of the last store checkpoint", applier["checkpoint_last_ms"] / 1000)
     yield Counter("tq_log_entries", "Log entries proposed by this node", proposer["entries"])
     yield Counter("tq_log_commands", "Commands in the log entries proposed by this node", proposer["commands"])
     yield Counter(
@@ -263,8 +263,10 @@ def _listener_metrics(stats: NodeStats) -> Iterable[Metric]:
     """
     listeners = stats["doors"]
     yield Gauge(
-        "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(listeners.get("is_overheard", 0))
-    )  # fmt: skip
+        "tq_clients_overheard",
+        "1 if other machines can reach the client listener and it has no TLS",
+        int(listeners.get("is_overheard", 0)),
+    )
     keys = stats["keys"]
     yield Gauge("tq_keys_required", "1 if clients and workers need an API key", keys["required"])
     yield Gauge("tq_clients_without_key", "Clients and workers connected without an API key", keys["without"])
@@ -289,22 +291,26 @@ def _latency_metrics(stats: NodeStats) -> Iterable[Metric]:
 
 
 def _peer_metrics(stats: NodeStats) -> Iterable[Metric]:
-    yield Counter(
-        "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
-    )  # fmt: skip
+    yield Counter("tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"])
     yield Gauge(
-        "tq_clock_offset_seconds", "This node's wall clock minus the median of all nodes' clocks", stats["clock_offset_ms"] / 1000
-    )  # fmt: skip
+        "tq_clock_offset_seconds",
+        "This node's wall clock minus the median of all nodes' clocks",
+        stats["clock_offset_ms"] / 1000,
+    )
     yield Gauge(
-        "tq_clock_is_wrong", "1 if this node's clock is too far off for it to be the leader", int(stats["clock"] == "far")
-    )  # fmt: skip
+        "tq_clock_is_wrong",
+        "1 if this node's clock is too far off for it to be the leader",
+        int(stats["clock"] == "far"),
+    )
     replicas = stats["replicas"]
     yield Counter("tq_replica_comparisons", "Outcomes of log entries compared with other nodes", replicas["compared"])
     yield Gauge("tq_replicas_disagreeing", "Members whose state differs from this node's", replicas["disagreeing"])
     yield Gauge("tq_replicas_corrupt", "Members that report corrupt data, including this node", replicas["corrupt"])
     relayed = Gauge(
-        "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
-    )  # fmt: skip
+        "tq_relayed_connections",
+        "Client connections relayed to the leader (outgoing) or from other nodes (incoming)",
+        labels=["direction"],
+    )
     for direction, count in stats["relay"].items():
         relayed.add_metric([direction], count)
     yield relayed

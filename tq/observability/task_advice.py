@@ -27,7 +27,9 @@ class Suggestion:
 RERUN_PARENT: Final = "nothing would undo a retry, so run the parent as a new task with `tq run-again ID`"
 FAILED_UNDOS_SHOWN: Final = 5
 _BY_DEAD_REASON: Final = {
-    "poison": "the task may be crashing its process or running out of memory. Check its last log lines and the worker log",
+    "poison": (
+        "the task may be crashing its process or running out of memory. Check its last log lines and the worker log"
+    ),
     "deadline": "the task missed the deadline that was set at submission. Retrying it restarts the deadline",
     "permanent": "the error is permanent, so fix its cause before you retry the task",
     "futile": "fix the cause of the error, then retry the task. It resumes where it stopped",

@@ -409,11 +409,17 @@ def _lease_items(item_field: str) -> Check:
 
 input_rows = array(
     row(
-        integer(), id16, text(64), nullable(text(limits.CONTENT_TYPE_CHARS_MAX)), nullable(byte_string(limits.RESULT_BYTES_MAX)),
-        nullable(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))), integer(), optional=1,
+        integer(),
+        id16,
+        text(64),
+        nullable(text(limits.CONTENT_TYPE_CHARS_MAX)),
+        nullable(byte_string(limits.RESULT_BYTES_MAX)),
+        nullable(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))),
+        integer(),
+        optional=1,
     ),
     limits.INPUTS_MAX,
-)  # fmt: skip
+)
 """The inputs of a task, each as ``[input number, id, state, content_type, result, error]``, with a depth in nested
 groups.
 """
@@ -430,17 +436,29 @@ limit_uses = array(row(limit_name, limit_key, integer(0, limits.LIMIT_UNITS_MAX)
 
 
 _watched_task = row(
-    integer(), byte_string(limits.SPEC_BYTES_MAX), text(64), nullable(text(64)),
+    integer(),
+    byte_string(limits.SPEC_BYTES_MAX),
+    text(64),
+    nullable(text(64)),
     nullable(row(text(limits.CONTENT_TYPE_CHARS_MAX), byte_string(limits.RESULT_BYTES_MAX))),
     nullable(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))),
-)  # fmt: skip
+)
 grant = row(
-    byte_string(limits.SPEC_BYTES_MAX), integer(), integer(), integer(), integer(), nullable(integer()), nullable(integer()),
+    byte_string(limits.SPEC_BYTES_MAX),
+    integer(),
+    integer(),
+    integer(),
+    integer(),
+    nullable(integer()),
+    nullable(integer()),
     nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
     nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
     nullable(row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1)),
-    nullable(row(limit_uses, limit_uses)), nullable(integer()), _watched_task, optional=6,
-)  # fmt: skip
+    nullable(row(limit_uses, limit_uses)),
+    nullable(integer()),
+    _watched_task,
+    optional=6,
+)
 
 
 def grants(field: str) -> Check:

@@ -34,9 +34,16 @@ class Candidate:
     """
 
     def __init__(
-        self, node_id: str, journal: Journal, membership: Membership, elections: ElectionState, *, syncobj: SyncObjAdapter,
-        known_leader: Callable[[], str | None], send: Callable[[str, Message], None],
-    ) -> None:  # fmt: skip
+        self,
+        node_id: str,
+        journal: Journal,
+        membership: Membership,
+        elections: ElectionState,
+        *,
+        syncobj: SyncObjAdapter,
+        known_leader: Callable[[], str | None],
+        send: Callable[[str, Message], None],
+    ) -> None:
         self.is_leader_missing = False
         self._node_id = node_id
         self._journal = journal

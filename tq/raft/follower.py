@@ -116,9 +116,7 @@ class Follower:
             self.first_leader_commit = message.commit_index
         if not self._has_prev_entry(message):
             self._last_response_s = now_s
-            return Reject(
-                self.term, message.sequence, self._read_round, wall_ms, message.prev_index, self.match_index
-            )  # fmt: skip
+            return Reject(self.term, message.sequence, self._read_round, wall_ms, message.prev_index, self.match_index)
         first_new_index = self._find_first_new_index(message)
         message_last_index = message.prev_index + len(message.entries)
         # If the first new entry's index is already in use, the log conflicts with the leader's from there on.
@@ -206,7 +204,8 @@ class Follower:
         return InternalError(
             f"this node is stopping because its log contradicts the leader's: entry {index} has term "
             f"{self._journal.term_at(index)} here and term {term} on {self.leader_id}, the leader of term "
-            f"{self.term}, although entries up to {self.match_index} were already committed or matched. {KEEP_DIRECTORY_ADVICE}"
+            f"{self.term}, although entries up to {self.match_index} were already committed or matched. "
+            f"{KEEP_DIRECTORY_ADVICE}"
         )
 
     def _find_first_new_index(self, message: Append) -> int:

@@ -232,10 +232,16 @@ class Leader:
         self._send(
             peer,
             Append(
-                self.term, progress.sequence, self.read_round, self._wall_ms, prev_index, prev_term, progress.commit_sent,
+                self.term,
+                progress.sequence,
+                self.read_round,
+                self._wall_ms,
+                prev_index,
+                prev_term,
+                progress.commit_sent,
                 entries,
             ),
-        )  # fmt: skip
+        )
 
     def next_deadline_s(self) -> float:
         """Return the earliest time at which a peer is due a heartbeat, a new commit index or its held entries.

@@ -185,9 +185,20 @@ class SnapshotAck:
 
 
 Message = (
-    PreVote | PreVoteReply | RequestVote | Vote | Append | Ack | Reject | Stale | TimeoutNow | Lost
-    | SnapshotPart | SnapshotAck | Removed
-)  # fmt: skip
+    PreVote
+    | PreVoteReply
+    | RequestVote
+    | Vote
+    | Append
+    | Ack
+    | Reject
+    | Stale
+    | TimeoutNow
+    | Lost
+    | SnapshotPart
+    | SnapshotAck
+    | Removed
+)
 
 
 def _is_entries(value: object) -> bool:
@@ -257,9 +268,20 @@ def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
 
 
 _KIND_NUMBERS: Final[dict[type[Any], int]] = {
-    PreVote: 1, PreVoteReply: 2, RequestVote: 3, Vote: 4, Append: 5, Ack: 6, Reject: 7, Stale: 8, TimeoutNow: 9,
-    Lost: 10, SnapshotPart: 11, SnapshotAck: 12, Removed: 13,
-}  # fmt: skip
+    PreVote: 1,
+    PreVoteReply: 2,
+    RequestVote: 3,
+    Vote: 4,
+    Append: 5,
+    Ack: 6,
+    Reject: 7,
+    Stale: 8,
+    TimeoutNow: 9,
+    Lost: 10,
+    SnapshotPart: 11,
+    SnapshotAck: 12,
+    Removed: 13,
+}
 _KINDS: Final = {cls: _describe_kind(number, cls) for cls, number in _KIND_NUMBERS.items()}
 _BY_NUMBER: Final = {kind.number: kind for kind in _KINDS.values()}
 
@@ -279,18 +301,46 @@ _get_append_headers = itemgetter(0, 1, *range(2, 16, 2), 16, 17, 19)
 
 def _encode_fixed_ack(ack: Ack) -> bytes:
     return _FIXED_ACK.pack(
-        _ARRAY + 6, _KIND_NUMBERS[Ack], _UINT, ack.term, _UINT, ack.sequence, _UINT, ack.round, _UINT, ack.wall_ms,
-        _UINT, ack.matched_index,
-    )  # fmt: skip
+        _ARRAY + 6,
+        _KIND_NUMBERS[Ack],
+        _UINT,
+        ack.term,
+        _UINT,
+        ack.sequence,
+        _UINT,
+        ack.round,
+        _UINT,
+        ack.wall_ms,
+        _UINT,
+        ack.matched_index,
+    )
 
 
 def _encode_fixed_append(append: Append) -> bytes:
     ((term, payload),) = append.entries
     head = _FIXED_APPEND.pack(
-        _ARRAY + 9, _KIND_NUMBERS[Append], _UINT, append.term, _UINT, append.sequence, _UINT, append.round,
-        _UINT, append.wall_ms, _UINT, append.prev_index, _UINT, append.prev_term, _UINT, append.commit_index,
-        _ARRAY + 2, _UINT, term, _BYTES, len(payload),
-    )  # fmt: skip
+        _ARRAY + 9,
+        _KIND_NUMBERS[Append],
+        _UINT,
+        append.term,
+        _UINT,
+        append.sequence,
+        _UINT,
+        append.round,
+        _UINT,
+        append.wall_ms,
+        _UINT,
+        append.prev_index,
+        _UINT,
+        append.prev_term,
+        _UINT,
+        append.commit_index,
+        _ARRAY + 2,
+        _UINT,
+        term,
+        _BYTES,
+        len(payload),
+    )
     return head + payload
 
 

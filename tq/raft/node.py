@@ -130,12 +130,25 @@ class Node:
     """
 
     def __init__(
-        self, *, node_id: str, peers: list[str], disk: Disk, clock: Clock, random: Random, sync: SyncStrategy,
-        applied_index: int, election_ms: tuple[int, int], heartbeat_ms: int,
-        segment_bytes: int = limits.JOURNAL_SEGMENT_BYTES, tail_bytes_max: int = limits.JOURNAL_TAIL_BYTES_MAX,
-        keep_bytes: int = limits.RAFT_KEEP_BYTES, part_bytes: int = limits.SNAPSHOT_PART_BYTES,
-        ready_ms: int = limits.FOLLOWER_READY_MS, is_joiner: bool = False, initial_members: Mapping[str, bytes] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        node_id: str,
+        peers: list[str],
+        disk: Disk,
+        clock: Clock,
+        random: Random,
+        sync: SyncStrategy,
+        applied_index: int,
+        election_ms: tuple[int, int],
+        heartbeat_ms: int,
+        segment_bytes: int = limits.JOURNAL_SEGMENT_BYTES,
+        tail_bytes_max: int = limits.JOURNAL_TAIL_BYTES_MAX,
+        keep_bytes: int = limits.RAFT_KEEP_BYTES,
+        part_bytes: int = limits.SNAPSHOT_PART_BYTES,
+        ready_ms: int = limits.FOLLOWER_READY_MS,
+        is_joiner: bool = False,
+        initial_members: Mapping[str, bytes] | None = None,
+    ) -> None:
         """Open the Raft log, finish any interrupted snapshot installation, and start as a follower.
 
         ``peers`` and ``initial_members`` (the data directory id of each node) apply until the log has a membership
@@ -156,9 +169,13 @@ class Node:
             )
         self.node_id = node_id
         self.journal: Journal = open_journal(
-            disk, random, applied_index=applied_index, segment_bytes=segment_bytes, tail_bytes_max=tail_bytes_max,
+            disk,
+            random,
+            applied_index=applied_index,
+            segment_bytes=segment_bytes,
+            tail_bytes_max=tail_bytes_max,
             snapshot=None if pending is None else (pending.index, pending.term),
-        )  # fmt: skip
+        )
         try:
             self.membership = Membership(
                 node_id, () if is_joiner else tuple(sorted({node_id, *peers})), self.journal, initial_members
@@ -181,19 +198,34 @@ class Node:
         self._election_ms = election_ms
         self._heartbeat_s = heartbeat_ms / 1000
         self._syncobj = SyncObjAdapter(
-            node_id, self.membership.peers, self.journal, applied_index=self.journal.commit_index, now_s=now_s,
-            fallback_s=election_ms[1] / 1000, on_append=self._on_append,
-        )  # fmt: skip
+            node_id,
+            self.membership.peers,
+            self.journal,
+            applied_index=self.journal.commit_index,
+            now_s=now_s,
+            fallback_s=election_ms[1] / 1000,
+            on_append=self._on_append,
+        )
         self._syncobj_role = Role.FOLLOWER  # PySyncObj's role when it was last read.
         self.elections = ElectionState(len(self.membership.voters), random, election_ms, now_s)
         self._candidate = Candidate(
-            node_id, self.journal, self.membership, self.elections, syncobj=self._syncobj,
-            known_leader=self._known_leader, send=self._send,
-        )  # fmt: skip
+            node_id,
+            self.journal,
+            self.membership,
+            self.elections,
+            syncobj=self._syncobj,
+            known_leader=self._known_leader,
+            send=self._send,
+        )
         self._follower = Follower(self.journal, self._heartbeat_s / 2)
         self._leader = Leader(
-            self._syncobj, self.journal, self._send, heartbeat_s=self._heartbeat_s, part_bytes=part_bytes, ready_ms=ready_ms
-        )  # fmt: skip
+            self._syncobj,
+            self.journal,
+            self._send,
+            heartbeat_s=self._heartbeat_s,
+            part_bytes=part_bytes,
+            ready_ms=ready_ms,
+        )
         self._proposals = ProposalQueue(self.journal)
         self.reads = ReadIndexQueue()
         self._transfer = LeadershipTransfer(election_ms[1] / 1000)
@@ -384,8 +416,12 @@ class Node:
         return self._propose_change(self.membership.encode_replacement, name, incarnation)
 
     def add_member(
-        self, name: str, incarnation: bytes, addresses: tuple[str, ...] = (), other_addresses: Mapping[str, tuple[str, ...]] | None = None,
-    ) -> tuple[int, int]:  # fmt: skip
+        self,
+        name: str,
+        incarnation: bytes,
+        addresses: tuple[str, ...] = (),
+        other_addresses: Mapping[str, tuple[str, ...]] | None = None,
+    ) -> tuple[int, int]:
         """Propose adding the node ``name`` to the cluster as a non-voter, and return the entry's (term, index).
 
         ``incarnation`` is the ID of the node's data directory, and ``addresses`` are its network addresses.
@@ -502,10 +538,9 @@ class Node:
 
         The caller can then skip the node's main loop, for example after an acknowledgement that committed nothing new.
         """
-        return (
-            self._syncobj.role is Role.LEADER
-            and not (self._needs_tick or self._outbox or self._role_changes or self.reads.has_results or self._transfer.target)
-        )  # fmt: skip
+        return self._syncobj.role is Role.LEADER and not (
+            self._needs_tick or self._outbox or self._role_changes or self.reads.has_results or self._transfer.target
+        )
 
     def receive(self, peer: str, data: bytes, incarnation: bytes | None = None) -> None:
         """Process a message from an authenticated peer. Afterwards, call ``turn`` if ``needs_turn`` is true.
@@ -991,9 +1026,11 @@ class Node:
         if self.role is not Role.LEADER or self._transfer.target is not None or self._proposals.is_full:
             return
         change = self.membership.plan_next_change(
-            self.commit_queue.commit_index, has_queued_change=self._proposals.has_membership,
-            is_ready=self._leader.is_ready_to_vote, is_unavailable=self._leader.is_unavailable,
-        )  # fmt: skip
+            self.commit_queue.commit_index,
+            has_queued_change=self._proposals.has_membership,
+            is_ready=self._leader.is_ready_to_vote,
+            is_unavailable=self._leader.is_unavailable,
+        )
         if change is None:
             return
         if change.needs_transfer:

@@ -51,7 +51,7 @@ class PeerProgress:
         "snapshot_sender",
         "target_index",
         "target_set_s",
-    )  # fmt: skip
+    )
 
     def __init__(self, next_index: int, now_s: float, *, is_voter: bool = True) -> None:
         self.is_voter = is_voter

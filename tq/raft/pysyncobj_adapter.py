@@ -111,9 +111,16 @@ class SyncObjAdapter:
     """
 
     def __init__(
-        self, node_id: str, peers: list[str], journal: Journal, *, applied_index: int, now_s: float, fallback_s: float,
+        self,
+        node_id: str,
+        peers: list[str],
+        journal: Journal,
+        *,
+        applied_index: int,
+        now_s: float,
+        fallback_s: float,
         on_append: OnAppend | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.outbox: list[tuple[str, dict[str, Any]]] = []
         self._node_id = node_id
         self._journal = journal
@@ -163,9 +170,11 @@ class SyncObjAdapter:
         library.monotonicTime = self._clock
         try:
             self._syncobj = library.SyncObj(
-                SyncObjNode(self._node_id), [self._nodes[peer] for peer in peers], configuration,
+                SyncObjNode(self._node_id),
+                [self._nodes[peer] for peer in peers],
+                configuration,
                 transport=self._transport,
-            )  # fmt: skip
+            )
         finally:
             library.createJournal, library.createPoller, library.monotonicTime = make_journal, make_poller, clock
         setattr(self._syncobj, _LAST_APPLIED, applied_index)

@@ -95,6 +95,13 @@ class SnapshotSender:
             self._is_probing = True
         self._last_sent_s = now_s
         return SnapshotPart(
-            term, wall_ms, snapshot.index, snapshot.term, snapshot.size, snapshot.digest,
-            self._voters, offset, data,
-        )  # fmt: skip
+            term,
+            wall_ms,
+            snapshot.index,
+            snapshot.term,
+            snapshot.size,
+            snapshot.digest,
+            self._voters,
+            offset,
+            data,
+        )

@@ -44,6 +44,7 @@ def _probe_cancel_scopes() -> bool:
 
 CANCEL_SCOPES: Final = Capability(
     "list the timeouts around a trio task",
-    "A replay waits for a trio timeout again. Only a timeout that encloses a wait when it starts prevents a suspension.",
+    "A replay waits for a trio timeout again. Only a timeout that encloses a wait when it starts prevents "
+    "a suspension.",
     _probe_cancel_scopes,
 )

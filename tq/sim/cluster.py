@@ -43,9 +43,13 @@ class SimCluster(EventLoop):
     """
 
     def __init__(
-        self, seed: int, size: int = 3, *, leases: config.LeasesSection = LEASES,
+        self,
+        seed: int,
+        size: int = 3,
+        *,
+        leases: config.LeasesSection = LEASES,
         expected: tuple[type[TqError], ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)

@@ -83,14 +83,27 @@ class FaultInjector:
             host.message_faults.duplicate = self._choose(MESSAGE_FAULTS_PERMILLE)
             host.message_faults.late = self._choose(MESSAGE_FAULTS_PERMILLE)
         self._faults: tuple[tuple[int, str, Callable[[Host], object]], ...] = (
-            (6, "kill", self._kill), (5, "power loss", self._lose_power), (4, "power fails soon", self._schedule_power_loss),
-            (3, "stop", self._stop), (1, "power loss of all", self._lose_power_everywhere), (30, "start", self._start), (4, "pause", self._pause),
-            (20, "go on", self._resume), (3, "isolate", self._isolate), (4, "cut one way", self._cut_one_way),
-            (3, "cut between two", self._cut_pair), (14, "heal", self._heal), (4, "reset a connection", self._reset),
-            (2, "transfer", self._transfer), (2, "wall clock jumps", self._jump_clock), (2, "map is full", self._fill_store),
-            (1, "sync fails", self._fail_sync), (1, "disk is full", self._fill_disk), (2, "disk has room", self._repair_disk),
+            (6, "kill", self._kill),
+            (5, "power loss", self._lose_power),
+            (4, "power fails soon", self._schedule_power_loss),
+            (3, "stop", self._stop),
+            (1, "power loss of all", self._lose_power_everywhere),
+            (30, "start", self._start),
+            (4, "pause", self._pause),
+            (20, "go on", self._resume),
+            (3, "isolate", self._isolate),
+            (4, "cut one way", self._cut_one_way),
+            (3, "cut between two", self._cut_pair),
+            (14, "heal", self._heal),
+            (4, "reset a connection", self._reset),
+            (2, "transfer", self._transfer),
+            (2, "wall clock jumps", self._jump_clock),
+            (2, "map is full", self._fill_store),
+            (1, "sync fails", self._fail_sync),
+            (1, "disk is full", self._fill_disk),
+            (2, "disk has room", self._repair_disk),
             (3, "bit rot", self._rot_bit),
-        )  # fmt: skip
+        )
         self._total_weight = sum(weight for weight, _name, _fault in self._faults)
 
     @property

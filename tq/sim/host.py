@@ -81,8 +81,15 @@ class Host:
         on_entries: Called with committed entries before they are applied.
     """
 
-    def __init__(self, name: str, names: list[str], leases: config.LeasesSection, random: SeededRandom,
-                 network: SimNetwork, true_ms: Callable[[], int]) -> None:  # fmt: skip
+    def __init__(
+        self,
+        name: str,
+        names: list[str],
+        leases: config.LeasesSection,
+        random: SeededRandom,
+        network: SimNetwork,
+        true_ms: Callable[[], int],
+    ) -> None:
         self.name = name
         self.random = random
         self.disk = SimDisk()
@@ -175,16 +182,29 @@ class Host:
         # If a crash interrupted a reset of this node's data directory (a rebuild), finish that reset.
         rebuild.resume(self.disk, self.random)
         self.identity = Identity(
-            self.disk, self.random.fork(), node_id=self.name, peers=other_peers, has_journal=has_journal(self.disk),
-            may_bootstrap=self.config.cluster.bootstrap == "true", delays_bootstrap=self.bootstrap_wait_ms > 0,
-        )  # fmt: skip
+            self.disk,
+            self.random.fork(),
+            node_id=self.name,
+            peers=other_peers,
+            has_journal=has_journal(self.disk),
+            may_bootstrap=self.config.cluster.bootstrap == "true",
+            delays_bootstrap=self.bootstrap_wait_ms > 0,
+        )
         self._bootstrap_due_ms = self._simulation_ms() + self.bootstrap_wait_ms
         if self.identity.is_waiting_to_join:
             self.store = MemoryStore(self.disk.step)  # A rebuild discards the old state.
         self.peers = SimPeers(
-            other_peers, self.identity, self.clock, self.random.fork(), self._network, self._simulation_ms,
-            self._on_message, self._on_change, self._on_peer_exit, self._has_address_of,
-        )  # fmt: skip
+            other_peers,
+            self.identity,
+            self.clock,
+            self.random.fork(),
+            self._network,
+            self._simulation_ms,
+            self._on_message,
+            self._on_change,
+            self._on_peer_exit,
+            self._has_address_of,
+        )
         self._join_client = JoinClient(self.config, self.identity, self.peers.table, self._connect)
         self._network.listening.add(self.name)
         self._peer_addresses = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
@@ -203,15 +223,33 @@ class Host:
         # If a crash interrupted the installation of a snapshot, complete it before the store is used.
         finish_installation(self.disk, self.store)
         node = new_node(
-            self.config, self.identity, self.disk, self.clock, self.random.fork(), self._sync,
-            self.store.checkpointed_index, election_ms=self.election_ms, heartbeat_ms=self.heartbeat_ms,
-            segment_bytes=self.segment_bytes, tail_bytes_max=self.segment_bytes // 2, keep_bytes=self.keep_bytes,
-            part_bytes=self.part_bytes, ready_ms=self.ready_ms,
-        )  # fmt: skip
+            self.config,
+            self.identity,
+            self.disk,
+            self.clock,
+            self.random.fork(),
+            self._sync,
+            self.store.checkpointed_index,
+            election_ms=self.election_ms,
+            heartbeat_ms=self.heartbeat_ms,
+            segment_bytes=self.segment_bytes,
+            tail_bytes_max=self.segment_bytes // 2,
+            keep_bytes=self.keep_bytes,
+            part_bytes=self.part_bytes,
+            ready_ms=self.ready_ms,
+        )
         broker = Broker(
-            self.config, self.store, node, self.disk, self.clock, self.random.fork(), self.identity.cluster_id,
-            self.peers.table.send, admin_keys=lambda: self.admin_keys, secrets=(b"simulated",),
-        )  # fmt: skip
+            self.config,
+            self.store,
+            node,
+            self.disk,
+            self.clock,
+            self.random.fork(),
+            self.identity.cluster_id,
+            self.peers.table.send,
+            admin_keys=lambda: self.admin_keys,
+            secrets=(b"simulated",),
+        )
         node.wake = self._wake
         self.node, self.broker = node, broker
         self.tick_ms = self._simulation_ms()

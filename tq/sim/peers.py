@@ -30,16 +30,32 @@ class SimPeers:
     """
 
     def __init__(
-        self, peer_ids: Sequence[str], identity: Identity, clock: Clock, random: Random, network: SimNetwork,
-        simulation_ms: Callable[[], int], on_message: OnMessage, on_change: OnChange, on_peer_exit: OnPeerExit,
+        self,
+        peer_ids: Sequence[str],
+        identity: Identity,
+        clock: Clock,
+        random: Random,
+        network: SimNetwork,
+        simulation_ms: Callable[[], int],
+        on_message: OnMessage,
+        on_change: OnChange,
+        on_peer_exit: OnPeerExit,
         has_address_of: Callable[[str], bool] = lambda _peer: True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.name = identity.build_ident().node_id
         self.refusals: list[str] = []  # The reasons that peers gave for rejecting this node.
         self.table = PeerTable(
-            get_ident=identity.build_ident, peers=peer_ids, secret=SECRET, validate_peer=identity.validate_peer, on_message=on_message,
-            on_change=on_change, on_peer_exit=on_peer_exit, stop=self._request_close, clock=clock, random=random,
-        )  # fmt: skip
+            get_ident=identity.build_ident,
+            peers=peer_ids,
+            secret=SECRET,
+            validate_peer=identity.validate_peer,
+            on_message=on_message,
+            on_change=on_change,
+            on_peer_exit=on_peer_exit,
+            stop=self._request_close,
+            clock=clock,
+            random=random,
+        )
         # Reconnect when this node's identity changes, so that the peers receive the new one.
         identity.on_change = self.table.reconnect_outbound
         # Returns whether this node has a peer's current address. If not, connection attempts fail.

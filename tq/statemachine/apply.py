@@ -186,8 +186,10 @@ class StateMachine:
         if not self.ready_counts:
             return False
         queue_numbers = [
-            number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
-        ]  # fmt: skip
+            number
+            for name in queues
+            if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
+        ]
         type_numbers = [number for name in types if (number := self._types.numbers.get(name)) is not None]
         lanes = feature_queues.claimable_lanes(type_numbers, features)
         if self._ready_index.find_candidates(queue_numbers, lanes):
@@ -288,9 +290,25 @@ class StateMachine:
             self.time_ms = time_ms
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
         ctx = ApplyContext(
-            self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
-            self._sessions, self.keyring, self._queue_limits, self._named_limits, self.hooks, self.manifests, self.dropped_work,
-        )  # fmt: skip
+            self._txn,
+            format_,
+            self._format,
+            self.settings,
+            index,
+            self.time_ms,
+            self._queues,
+            self._types,
+            self._queue_settings,
+            self._counts,
+            self._ready_index,
+            self._sessions,
+            self.keyring,
+            self._queue_limits,
+            self._named_limits,
+            self.hooks,
+            self.manifests,
+            self.dropped_work,
+        )
         responses = [_apply_command(ctx, array, format_) for array in arrays]
         # Update the groups and the dependent tasks that these commands have affected.
         if ctx.has_workflow_work:

@@ -86,7 +86,7 @@ class ApplyContext:
         "types",
         "undo_cache",
         "values_changed",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,

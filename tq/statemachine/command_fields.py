@@ -242,9 +242,13 @@ _is_limit_key: Final = optional(string_between(1, limits.KEY_CHARS_MAX))
 _is_units: Final = integer_between(0, limits.LIMIT_UNITS_MAX)
 _is_limit_uses: Final = list_of(row_of(_is_limit_name, _is_limit_key, _is_units), _USES_MAX)
 _SETTLEMENT_FIELDS: Final = (
-    is_id, is_number, integer_between(0, _CHARGE_NUMBER_MAX), list_of(row_of(_is_limit_name, _is_units), _USES_MAX),
-    is_boolean, optional(row_of(_is_limit_name, _is_limit_key, is_duration)),
-)  # fmt: skip
+    is_id,
+    is_number,
+    integer_between(0, _CHARGE_NUMBER_MAX),
+    list_of(row_of(_is_limit_name, _is_units), _USES_MAX),
+    is_boolean,
+    optional(row_of(_is_limit_name, _is_limit_key, is_duration)),
+)
 _is_plain_settlement: Final = row_of(*_SETTLEMENT_FIELDS)
 _is_settlement_with_error: Final = row_of(*_SETTLEMENT_FIELDS, string_between(1, limits.SNOOZE_ERROR_CHARS_MAX))
 is_limited: Final = row_of(_is_limit_uses, optional(lambda wait: is_wait(wait, needs_wake_condition=False)))
@@ -334,17 +338,22 @@ Outcomes = Annotated[
     list[list[object]], list_of(is_report_item, BATCH_MAX), "must be a list of [id, fence, outcome, body]"
 ]
 Checkpoints = Annotated[
-    list[list[object]], list_of(is_checkpoint, BATCH_MAX),
+    list[list[object]],
+    list_of(is_checkpoint, BATCH_MAX),
     f"must be a list of [id, fence, number, data], with at most {limits.CHECKPOINT_BYTES_MAX} bytes of data each",
-]  # fmt: skip
+]
 ValueWrites = Annotated[
-    list[list[object]], list_of(is_value_write, BATCH_MAX),
-    f"must be a list of [id, fence, number, name, content type, data], with at most {limits.VALUE_BYTES_MAX} bytes of data each",
-]  # fmt: skip
+    list[list[object]],
+    list_of(is_value_write, BATCH_MAX),
+    "must be a list of [id, fence, number, name, content type, data], "
+    f"with at most {limits.VALUE_BYTES_MAX} bytes of data each",
+]
 StepAppends = Annotated[
-    list[list[object]], list_of(is_step_append, BATCH_MAX),
-    f"must be a list of [id, fence, number, row, undo, further], with rows of at most {limits.STEP_LOG_ROW_BYTES_MAX} bytes",
-]  # fmt: skip
+    list[list[object]],
+    list_of(is_step_append, BATCH_MAX),
+    "must be a list of [id, fence, number, row, undo, further], "
+    f"with rows of at most {limits.STEP_LOG_ROW_BYTES_MAX} bytes",
+]
 Groups = Annotated[
     list[list[Any]], list_of(is_group, limits.BATCH_GROUPS_MAX), "must be a list of [id, name, open_ms, members, steps]"
 ]
@@ -360,9 +369,10 @@ Facts = Annotated[
 ]
 ScheduleFields = Annotated[dict[str, object], is_map, "must be a map"]
 ScheduleDeclarations = Annotated[
-    list[list[object]], list_of(is_schedule_declaration, limits.CRONS_DECLARED_MAX),
+    list[list[object]],
+    list_of(is_schedule_declaration, limits.CRONS_DECLARED_MAX),
     f"must be a list of at most {limits.CRONS_DECLARED_MAX} [name, plan] pairs",
-]  # fmt: skip
+]
 OptionalText = Annotated[str | None, optional(is_string), "must be a string"]
 StepName = Annotated[
     str, string_between(0, limits.NAME_CHARS_MAX), f"must have at most {limits.NAME_CHARS_MAX} characters"
@@ -373,23 +383,31 @@ RequestNumber = Annotated[
 LimitChange = Annotated[str, lambda value: value in CHANGES, f"must be one of {', '.join(CHANGES)}"]
 LimitUses = Annotated[list[list[Any]], _is_limit_uses, f"must be a list of at most {_USES_MAX} [name, key, cost]"]
 LimitDeclarations = Annotated[
-    list[list[str]], list_of(row_of(is_string, is_string, is_string), limits.NAMED_LIMITS_MAX),
+    list[list[str]],
+    list_of(row_of(is_string, is_string, is_string), limits.NAMED_LIMITS_MAX),
     f"must be a list of at most {limits.NAMED_LIMITS_MAX} [name, kind, value]",
-]  # fmt: skip
+]
 HookDeclarations = Annotated[
     list[list[Any]],
     list_of(
-        row_of(is_string, list_of(is_string, limits.SESSION_QUEUES_MAX + 1), list_of(is_string, len(HOOK_STATES)), is_bytes),
+        row_of(
+            is_string, list_of(is_string, limits.SESSION_QUEUES_MAX + 1), list_of(is_string, len(HOOK_STATES)), is_bytes
+        ),
         limits.SESSION_TYPES_MAX,
     ),
     f"must be a list of at most {limits.SESSION_TYPES_MAX} [type, queues, states, template]",
-]  # fmt: skip
+]
 _is_name: Final = string_between(1, limits.NAME_CHARS_MAX)
 _is_task_declaration: Final = row_of(
-    _is_name, _is_name, optional(is_bytes), list_of(_is_name, _NAMED_VALUES_MAX),
-    list_of(_is_name, limits.SHARED_LIMITS_MAX), list_of(_is_name, limits.KEYED_LIMITS_MAX), optional(_is_name),
+    _is_name,
+    _is_name,
+    optional(is_bytes),
+    list_of(_is_name, _NAMED_VALUES_MAX),
+    list_of(_is_name, limits.SHARED_LIMITS_MAX),
+    list_of(_is_name, limits.KEYED_LIMITS_MAX),
+    optional(_is_name),
     integer_between(1, limits.BATCH_ITEMS_MAX),
-)  # fmt: skip
+)
 TaskDeclarations = Annotated[
     list[list[Any]],
     cache_latest(list_of(_is_task_declaration, limits.SESSION_TYPES_MAX)),
@@ -404,9 +422,11 @@ WatchedQueues = Annotated[
     list[str], list_of(is_string, limits.HOOKS_MAX), f"must be a list of at most {limits.HOOKS_MAX} strings"
 ]
 _is_batch_rule: Final = row_of(
-    is_string, integer_between(1, limits.BATCH_ITEMS_MAX), integer_between(0, limits.BATCH_WAIT_MS_MAX),
+    is_string,
+    integer_between(1, limits.BATCH_ITEMS_MAX),
+    integer_between(0, limits.BATCH_WAIT_MS_MAX),
     list_of(_is_limit_name, limits.SHARED_LIMITS_MAX),
-)  # fmt: skip
+)
 BatchRules = Annotated[
     list[list[Any]],
     list_of(_is_batch_rule, limits.SESSION_TYPES_MAX),

@@ -212,7 +212,7 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
             and body[FAIL_IS_PERMANENT].__class__ is bool
             and (body[FAIL_RETRY_AFTER_MS] is None or f.is_duration(body[FAIL_RETRY_AFTER_MS]))
             and _is_failure_tail(body[FAIL_IS_UNMET:])
-        )  # fmt: skip
+        )
     if outcome == Outcome.SNOOZE:
         return f.is_duration(body)
     if outcome == Outcome.FOLLOW:  # The task delegates to another one: [its ID, the parameter for its result].

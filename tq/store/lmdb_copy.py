@@ -59,9 +59,16 @@ class LmdbCopy:
     """
 
     def __init__(
-        self, environment: lmdb.Environment, txn: Any, databases: Sequence[Database], applied_index: int, path: str,
-        file: File, finding: StoredFinding, on_close: Callable[[LmdbCopy], None],
-    ) -> None:  # fmt: skip
+        self,
+        environment: lmdb.Environment,
+        txn: Any,
+        databases: Sequence[Database],
+        applied_index: int,
+        path: str,
+        file: File,
+        finding: StoredFinding,
+        on_close: Callable[[LmdbCopy], None],
+    ) -> None:
         self.applied_index = applied_index  # The log index of the checkpoint being copied.
         self._environment = environment
         self._txn = txn  # The read transaction that keeps the checkpoint unchanged.

@@ -52,8 +52,9 @@ def find_durability_risk(mounts: str, real_path: str) -> str | None:
     for option in options:
         if option in UNSAFE_MOUNT_OPTIONS:
             return (
-                f"is on a file system ({kind}) that is mounted with `{option}`, which {UNSAFE_MOUNT_OPTIONS[option]}. A "
-                "power loss can lose accepted tasks or corrupt the node. Remove that option, or use another disk"
+                f"is on a file system ({kind}) that is mounted with `{option}`, "
+                f"which {UNSAFE_MOUNT_OPTIONS[option]}. A power loss can lose accepted tasks or corrupt the node. "
+                "Remove that option, or use another disk"
             )
     return None
 

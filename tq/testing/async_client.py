@@ -187,9 +187,15 @@ class SimulatedAsyncEvents(AsyncEvents):
     """An event subscription that advances the simulation while it waits for the next event."""
 
     def __init__(
-        self, sync_driver: SimulatedDriver, driver: Any, operations: Operations, id: TaskId | None, after: tuple[int, int] | None,
-        timeout: Seconds | None, only: EventFilters,
-    ) -> None:  # fmt: skip
+        self,
+        sync_driver: SimulatedDriver,
+        driver: Any,
+        operations: Operations,
+        id: TaskId | None,
+        after: tuple[int, int] | None,
+        timeout: Seconds | None,
+        only: EventFilters,
+    ) -> None:
         """Subscribe like ``AsyncEvents``, which receives all arguments except ``sync_driver``.
 
         ``sync_driver`` advances the simulation during waits. ``only`` holds the filters by queue, task type and event

@@ -100,10 +100,17 @@ class ReconnectingConnection:
     """
 
     def __init__(
-        self, network: Network, endpoint: str, client_name: str, addresses: AddressRotation, random: Random,
-        on_hello: Callable[[m.HelloReply], None], on_message: Callable[[m.Message], None], on_lost: Callable[[], None],
+        self,
+        network: Network,
+        endpoint: str,
+        client_name: str,
+        addresses: AddressRotation,
+        random: Random,
+        on_hello: Callable[[m.HelloReply], None],
+        on_message: Callable[[m.Message], None],
+        on_lost: Callable[[], None],
         api_key: str | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.addresses = addresses
         # Whether the broker has accepted the handshake on the current connection.
         self.is_open = False

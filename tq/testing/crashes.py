@@ -129,8 +129,8 @@ class _CrashRun(MemoryBroker):
             name for context in called if context.step_log for name in context.step_log.ambiguous_calls.step_names
         )
         assert not ambiguous, (
-            f"concurrent branches called step {ambiguous[0]} with equal arguments and got different results, so a replay "
-            "could swap the results. Give each call its own key with `step(key=...)`."
+            f"concurrent branches called step {ambiguous[0]} with equal arguments and got different results, "
+            "so a replay could swap the results. Give each call its own key with `step(key=...)`."
         )
         last = max(called, key=lambda context: context.fence)
         # `is_rerun` stays true for as long as a stored step has not been replayed.

@@ -126,24 +126,41 @@ class Worker:
         self._queues = list(queues)
         brokers = parse(world.addresses)
         settings = WorkerSettings(
-            name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
-            info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
+            name=name,
+            queues=self._queues,
+            concurrency=concurrency,
+            drain_ms=round(DRAIN_S * 1000),
+            info={"host": "simulated", "pid": 1, "slots": concurrency},
+            has_multiple_brokers=len(brokers) > 1,
             manifest=manifest_of(app, has_schedules=declares_schedules),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
-        )  # fmt: skip
+        )
         history.record_manifest(settings.manifest)
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
         self.core.attempts.on_failure = create_failure_notifier(middleware)
         self._connection = ReconnectingConnection(
-            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
-            self.core.on_connected, self.core.on_message, self.core.on_disconnected, api_key,
-        )  # fmt: skip
-        self._heartbeat_connection = ReconnectingConnection(
-            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
-            lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
+            world,
+            name,
+            f"tq-worker/{name}",
+            AddressRotation(brokers),
+            random.fork(),
+            self.core.on_connected,
+            self.core.on_message,
+            self.core.on_disconnected,
             api_key,
-        )  # fmt: skip
+        )
+        self._heartbeat_connection = ReconnectingConnection(
+            world,
+            name,
+            f"tq-worker/{name}",
+            AddressRotation(brokers),
+            random.fork(),
+            lambda _hello: self._on_heartbeat_connected(),
+            self._on_heartbeat_reply,
+            self._on_heartbeat_disconnected,
+            api_key,
+        )
         self._heartbeat_due_ms: int | None = None  # When the next heartbeat is due, or None without a session.
         self._unanswered_heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.
         # A real worker rejects steps that are called outside a task, for example in a thread that a task started. Do

@@ -56,9 +56,9 @@ class CsrfGuard:
         if method in SAFE_METHODS or self.is_same_origin(headers) or (self.is_allowed_origin(headers) and not is_page):
             return
         raise PermissionDenied(
-            f"rejected a cross-site request from {headers.get('origin', 'an unknown origin')[:100]}. If you open the web "
-            "UI at that address, add its host name to http.hosts (`--host`). To let that site's scripts call the API, "
-            "add it to http.origins (`--origin`)"
+            f"rejected a cross-site request from {headers.get('origin', 'an unknown origin')[:100]}. "
+            "If you open the web UI at that address, add its host name to http.hosts (`--host`). "
+            "To let that site's scripts call the API, add it to http.origins (`--origin`)"
         )
 
     def is_allowed_origin(self, headers: Mapping[str, str]) -> bool:

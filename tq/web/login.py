@@ -37,8 +37,14 @@ class LoginCookies:
         # Remember which cluster this is, to find its cookie among those of other clusters on the same host.
         self._cluster_id_prefix = login.cluster
         response.set_cookie(
-            COOKIE_PREFIX + login.cluster, token, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"
-        )  # fmt: skip
+            COOKIE_PREFIX + login.cluster,
+            token,
+            logins.LOGIN_MS // 1000,
+            path=self._path,
+            secure=is_secure,
+            httponly=True,
+            samesite="lax",
+        )
 
     def find_login(self, cookies: Mapping[str, str]) -> str | None:
         """Return the unexpired login token for this cluster from a request's cookies, or None.

@@ -154,15 +154,20 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
         )
 
     app = Starlette(
-        lifespan=lifespan, exception_handlers={HTTPException: handle_routing_error, Exception: handle_crash},
+        lifespan=lifespan,
+        exception_handlers={HTTPException: handle_routing_error, Exception: handle_crash},
         middleware=[
             Middleware(NoStoreMiddleware),
             Middleware(
-                CORSMiddleware, allow_origins=settings.origins, allow_methods=CORS_METHODS, allow_headers=["*"], expose_headers=["Retry-After"]
+                CORSMiddleware,
+                allow_origins=settings.origins,
+                allow_methods=CORS_METHODS,
+                allow_headers=["*"],
+                expose_headers=["Retry-After"],
             ),
             Middleware(PathPrefixMiddleware, prefix=settings.path_prefix),
         ],
-    )  # fmt: skip
+    )
     app.router.redirect_slashes = False  # Starlette's redirect would omit the path prefix.
     return app
 
@@ -293,9 +298,17 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     starlette_app = create_app(settings, clock, port)
     app = IdleTracker(ForwardedHeadersMiddleware(starlette_app, proxies), clock)
     config = uvicorn.Config(
-        app, log_config=None, access_log=False, server_header=False, ws="none", http=create_protocol_factory(), loop="asyncio",
-        timeout_graceful_shutdown=SHUTDOWN_GRACE_S, timeout_keep_alive=KEEP_ALIVE_S, proxy_headers=False,
-    )  # fmt: skip
+        app,
+        log_config=None,
+        access_log=False,
+        server_header=False,
+        ws="none",
+        http=create_protocol_factory(),
+        loop="asyncio",
+        timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
+        timeout_keep_alive=KEEP_ALIVE_S,
+        proxy_headers=False,
+    )
     # Loading sets ``config.ssl``, so it must precede the replacement with a context that reloads renewed certificates.
     config.load()
     if settings.cert_file is not None and settings.key_file is not None:

@@ -35,9 +35,20 @@ if TYPE_CHECKING:
     import tq.worker.durable.step_log  # noqa: F401 - `durable` loads it on first use
 
 __all__ = [
-    "CURRENT", "Aside", "Channel", "Context", "Teller", "current", "is_last", "is_last_attempt", "is_worker",
-    "running_as_worker", "waiting", "waiting_for_tasks", "working",
-]  # fmt: skip
+    "CURRENT",
+    "Aside",
+    "Channel",
+    "Context",
+    "Teller",
+    "current",
+    "is_last",
+    "is_last_attempt",
+    "is_worker",
+    "running_as_worker",
+    "waiting",
+    "waiting_for_tasks",
+    "working",
+]
 
 
 class Context(AttemptState, OldContextNames):
@@ -402,7 +413,8 @@ def current() -> Context:
     if context is None:
         raise NotInHandler(
             "current() was called outside a running task. It works in a task's function and in everything that the "
-            "function calls, awaits or passes to `to_thread`. If you start a `threading.Thread`, pass the context to it."
+            "function calls, awaits or passes to `to_thread`. If you start a `threading.Thread`, "
+            "pass the context to it."
         )
     return context
 

@@ -153,8 +153,15 @@ class WorkerCore:
         self.side_channel = SideChannel(clock)  # Carries running handlers' progress, checkpoints and step records.
         self.prefetch = PrefetchQueue(settings.prefetch_max)
         self.attempts = AttemptTracker(
-            handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
-        )  # fmt: skip
+            handlers,
+            clock,
+            self._reports,
+            self.statistics,
+            self._log_event,
+            settings.concurrency,
+            self.prefetch,
+            self.side_channel,
+        )
         self.claimer = Claimer(
             self.attempts,
             self.prefetch,

@@ -117,8 +117,8 @@ def _choose_locations(
         # trio.
         if requester.executor not in RUNTIMES:
             raise ConfigError(
-                f"the `def` task {requester.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
-                "task with `async def`, or the factory with `def`."
+                f"the `def` task {requester.type!r} cannot use resource {name!r}, "
+                "whose factory is `async def`. Define the task with `async def`, or the factory with `def`."
             )
     runtimes: set[str] = {requester.executor for requester in requesters} or set(default_executors)
     if len(runtimes) > 1:

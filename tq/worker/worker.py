@@ -503,8 +503,10 @@ class Worker:
                 self._guard,
             )
             executors: dict[str, Executor] = {
-                "thread": threads, "process": processes, "async": TrioExecutor(on_finished, nursery),
-            }  # fmt: skip
+                "thread": threads,
+                "process": processes,
+                "async": TrioExecutor(on_finished, nursery),
+            }
             if asyncio_executor is not None:
                 executors["asyncio"] = asyncio_executor
             driver.executors = executors

@@ -48,8 +48,8 @@ def decode(codec: Codec | ResultDecoder, content_type: str, data: bytes, hint: A
         hint = find_class(class_path)
         if hint is None:
             raise InvalidRequest(
-                f"cannot deserialize a stored step result: its class {class_path} no longer exists, or its module has not "
-                "been imported"
+                f"cannot deserialize a stored step result: its class {class_path} no longer exists, "
+                "or its module has not been imported"
             )
     return (codec if isinstance(codec, ResultDecoder) else guarded(codec)).decode(data, content_type, hint)
 
@@ -104,8 +104,9 @@ class NotStored:
 
     def _reject_part(self, suffix: str) -> NoReturn:
         raise NotStoredError(
-            f"`{self._label}{suffix}` was not stored with the step's error, because its value cannot be serialized. Read it "
-            "inside the step, and return the data or raise an error with serializable attributes."
+            f"`{self._label}{suffix}` was not stored with the step's error, "
+            "because its value cannot be serialized. Read it inside the step, "
+            "and return the data or raise an error with serializable attributes."
         )
 
     def __getattr__(self, name: str) -> NoReturn:

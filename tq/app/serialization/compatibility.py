@@ -27,8 +27,12 @@ DEPTH_MAX: Final = 10
 _ACCEPTED_KINDS: Final[dict[Any, set[Any]]] = {int: {bool}, float: {int, bool}}
 """The other JSON kinds that each kind also accepts."""
 _SPECIAL_KINDS: Final[dict[Any, Any]] = {
-    bytes: bytes, bytearray: bytes, memoryview: bytes, datetime.timedelta: float, RemoteError: RemoteError,
-}  # fmt: skip
+    bytes: bytes,
+    bytearray: bytes,
+    memoryview: bytes,
+    datetime.timedelta: float,
+    RemoteError: RemoteError,
+}
 
 
 def find_mismatch(returned: Any, accepted: Any) -> tuple[str, str] | None:

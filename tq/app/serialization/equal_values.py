@@ -33,10 +33,16 @@ MayReplace = Callable[[Any, Any], bool]
 _UNCHANGED: Final = frozenset({*SCALARS, float, *LEAF_CONVERTERS}) - {bytearray}
 _TIME_FIELDS: Final = ("hour", "minute", "second", "microsecond", "tzinfo")
 _WRITTEN_AS_TEXT: Final = (
-    pathlib.Path, pathlib.PurePosixPath, pathlib.PureWindowsPath,
-    ipaddress.IPv4Interface, ipaddress.IPv4Address, ipaddress.IPv4Network,
-    ipaddress.IPv6Interface, ipaddress.IPv6Address, ipaddress.IPv6Network,
-)  # fmt: skip
+    pathlib.Path,
+    pathlib.PurePosixPath,
+    pathlib.PureWindowsPath,
+    ipaddress.IPv4Interface,
+    ipaddress.IPv4Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv6Interface,
+    ipaddress.IPv6Address,
+    ipaddress.IPv6Network,
+)
 
 
 def is_any(_value: Any, _standard: Any) -> bool:

@@ -8,9 +8,14 @@ import typing
 from typing import Any, Final, get_args, get_origin
 
 JSON_TYPE_NAMES: Final = {
-    str:
-        "a string", int: "a number", float: "a number", bool: "true or false", type(None): "null", list: "a list", dict: "an object",
-}  # fmt: skip
+    str: "a string",
+    int: "a number",
+    float: "a number",
+    bool: "true or false",
+    type(None): "null",
+    list: "a list",
+    dict: "an object",
+}
 """How messages refer to each type of JSON value."""
 _COMMON_NAMES: Final = frozenset({"UUID", "Decimal", "Fraction", "Path", "date", "datetime", "time", "timedelta"})
 

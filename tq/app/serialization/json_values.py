@@ -136,4 +136,7 @@ def _advice_for_value(value: object) -> str:
         case Iterable() if not isinstance(value, enum.Enum) and not hasattr(value, "model_dump"):
             return "Convert it to a list, or use a custom codec"
         case _:
-            return "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. Otherwise use plain data, such as its `str()`, a dict or a database record's ID"
+            return (
+                "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. "
+                "Otherwise use plain data, such as its `str()`, a dict or a database record's ID"
+            )

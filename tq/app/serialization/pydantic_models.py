@@ -56,7 +56,11 @@ def dump_model(model: Any, *, by_alias: bool, exclude_unset: bool) -> Any:
             mode="json", round_trip=True, warnings=False, by_alias=by_alias, exclude_unset=exclude_unset
         )
     except ValueError as error:
-        reason = f"Pydantic cannot serialize the model as JSON ({error}). Convert the value to plain data, or give its field a serializer. For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
+        reason = (
+            f"Pydantic cannot serialize the model as JSON ({error}). Convert the value to plain data, "
+            "or give its field a serializer. For bytes fields, "
+            "set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
+        )
         raise ConversionError(reason) from error
 
 

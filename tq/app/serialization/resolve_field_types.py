@@ -59,7 +59,10 @@ def field_types(hint: Any) -> dict[str, Any]:
     try:
         types = _get_class_hints(cls)
     except NameError as error:
-        reason = f"{cls.__name__} has a field whose type cannot be found ({error}). Import the type at run time, not only under `TYPE_CHECKING`"
+        reason = (
+            f"{cls.__name__} has a field whose type cannot be found ({error}). Import the type at run time, "
+            "not only under `TYPE_CHECKING`"
+        )
         defining_module = sys.modules.get(cls.__module__)
         is_never_defined = (
             defining_module is not None

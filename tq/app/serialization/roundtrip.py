@@ -100,9 +100,14 @@ def _describe_change(original: Any, restored: Any) -> Problem:
 
 
 _FAST_COMPARISON_KEYS: Final[dict[type, Callable[[Any], Any]]] = {
-    str: str, int: int, bool: bool, uuid.UUID: str, datetime.date: str,
-    datetime.datetime: datetime.datetime.isoformat, decimal.Decimal: str,
-}  # fmt: skip
+    str: str,
+    int: int,
+    bool: bool,
+    uuid.UUID: str,
+    datetime.date: str,
+    datetime.datetime: datetime.datetime.isoformat,
+    decimal.Decimal: str,
+}
 """For common classes, a function whose results are equal only if the values are identical."""
 
 

@@ -134,11 +134,21 @@ LEAF_CONVERTERS: Final[dict[Any, LeafConverter]] = {
     **{
         cls: LeafConverter(cls, str, _require_string(cls))
         for cls in (
-            uuid.UUID, fractions.Fraction, complex,
-            pathlib.Path, type(pathlib.Path()), pathlib.PurePath, pathlib.PurePosixPath, pathlib.PureWindowsPath,
-            ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Interface, ipaddress.IPv6Interface,
-            ipaddress.IPv4Network, ipaddress.IPv6Network,
+            uuid.UUID,
+            fractions.Fraction,
+            complex,
+            pathlib.Path,
+            type(pathlib.Path()),
+            pathlib.PurePath,
+            pathlib.PurePosixPath,
+            pathlib.PureWindowsPath,
+            ipaddress.IPv4Address,
+            ipaddress.IPv6Address,
+            ipaddress.IPv4Interface,
+            ipaddress.IPv6Interface,
+            ipaddress.IPv4Network,
+            ipaddress.IPv6Network,
         )
     },
-}  # fmt: skip
+}
 """The converters by declared type."""

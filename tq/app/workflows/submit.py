@@ -273,6 +273,7 @@ class _Batch:
         if not promises:
             return ""
         return (
-            f". A promise can belong to only one group, and this group contains {', '.join(promises[:PROMISES_SHOWN_MAX])}. "
+            ". A promise can belong to only one group, "
+            f"and this group contains {', '.join(promises[:PROMISES_SHOWN_MAX])}. "
             "Wait for a shared promise outside the group, or use the same members in the same order."
         )

@@ -55,7 +55,10 @@ T = TypeVar("T")
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 DONE: Final = "done"
-EMPTY_GROUP_MESSAGE: Final = "cannot chain an empty group after another task, because later tasks would not wait for that task. Add at least one call to the group, or leave the group out."
+EMPTY_GROUP_MESSAGE: Final = (
+    "cannot chain an empty group after another task, because later tasks would not wait for that task. "
+    "Add at least one call to the group, or leave the group out."
+)
 
 
 class ChainableTask(Protocol[R_contra, P, R_co]):
@@ -165,7 +168,8 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
         mismatch = find_mismatch(previous.result_hint, task.definition.hints.get(parameter, Any))
         if mismatch is not None:
             raise InvalidRequest(
-                f"{previous.name}() returns {mismatch[0]}, but argument {parameter!r} of {task.name}() is {mismatch[1]}",
+                f"{previous.name}() returns {mismatch[0]}, "
+                f"but argument {parameter!r} of {task.name}() is {mismatch[1]}",
                 detail={"field": parameter},
             )
         # Serialize the arguments now only to raise an error if they are invalid.

@@ -522,6 +522,6 @@ def _invalid_key_error(key: ApiKey, stored_key: StoredKey | None) -> Unauthentic
             "never created. Create a key with `tq keys create`"
         )
     return Unauthenticated(
-        f"API key {key.id} ({stored_key.name}) {'was revoked' if stored_key.is_revoked else 'has expired'}. Create a new key "
-        "with `tq keys create`"
+        f"API key {key.id} ({stored_key.name}) {'was revoked' if stored_key.is_revoked else 'has expired'}. "
+        "Create a new key with `tq keys create`"
     )

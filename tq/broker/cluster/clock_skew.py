@@ -45,8 +45,13 @@ class ClockSkewMonitor:
     """
 
     def __init__(
-        self, clock: Clock, peer_ids: Sequence[str], voters: Sequence[str], request_status: RequestStatus, on_change: Callable[[ClockState], None],
-    ) -> None:  # fmt: skip
+        self,
+        clock: Clock,
+        peer_ids: Sequence[str],
+        voters: Sequence[str],
+        request_status: RequestStatus,
+        on_change: Callable[[ClockState], None],
+    ) -> None:
         self._clock = clock
         self._peer_ids = peer_ids
         self._voters = voters

@@ -168,8 +168,8 @@ class FormatGate:
         outdated = [peer for peer in peers if self._newest_formats.get(peer, format_) < format_]
         if outdated:
             return Unsupported(
-                f"this feature requires a newer tq version on every node. Nothing was changed. Upgrade {join_names(outdated)} "
-                "first",
+                "this feature requires a newer tq version on every node. Nothing was changed. "
+                f"Upgrade {join_names(outdated)} first",
                 detail={"nodes": outdated},
             )
         unknown = [peer for peer in peers if peer not in self._newest_formats]
@@ -177,7 +177,8 @@ class FormatGate:
         if unreachable:
             return Unsupported(
                 "the first use of this feature requires every node to confirm that its tq version supports it, but "
-                f"{join_names(unreachable)} cannot be reached. Nothing was changed. Start {join_names(unreachable)}, then try again",
+                f"{join_names(unreachable)} cannot be reached. Nothing was changed. Start {join_names(unreachable)}, "
+                "then try again",
                 detail={"nodes": unreachable},
             )
         if unknown:

@@ -57,9 +57,9 @@ class JoinRequest:
     def decode(cls, message: bytes) -> Self:
         """Parse a join request. Raise ProtocolError if it is malformed."""
         match notices.decode(message):
-            case {"newcomer": [str(id), str(peer), str(client), bytes(incarnation), str(version), bool(is_automatic), *_]} if (
-                len(incarnation) == limits.ID_BYTES and len(version) <= limits.NAME_CHARS_MAX
-            ):  # fmt: skip
+            case {
+                "newcomer": [str(id), str(peer), str(client), bytes(incarnation), str(version), bool(is_automatic), *_]
+            } if len(incarnation) == limits.ID_BYTES and len(version) <= limits.NAME_CHARS_MAX:
                 try:
                     return cls(PeerEntry(id, peer, client), incarnation, version, is_automatic)
                 except ValueError as error:

@@ -54,19 +54,27 @@ class RemoteNodes:
             self._supports_api_keys,
         )
         self.status_fanout = StatusFanout(
-            peer_ids, lambda peer, message: send(peer, CHANNEL_STATUS, message), own_status, context.deadlines, on_status,
+            peer_ids,
+            lambda peer, message: send(peer, CHANNEL_STATUS, message),
+            own_status,
+            context.deadlines,
+            on_status,
             own_history,
-        )  # fmt: skip
+        )
         self.clock_skew = ClockSkewMonitor(
             context.clock, peer_ids, context.peer_voter_ids, self.status_fanout.request_status, self._log_clock_change
-        )  # fmt: skip
+        )
         # A voter that rejoins with an empty data directory is in term 0 too, but it has received a membership list.
         is_founder = node.term == 0 and context.id in node.membership.voters and not node.membership.list_index
         # The gate allows a newer log format only once all voters support it. ``load`` reads the format that is in use.
         self.format_gate = FormatGate(
-            context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status,
-            context.clock, is_bootstrapping=is_founder,
-        )  # fmt: skip
+            context.id,
+            lambda: node.membership.members,
+            lambda: load(context.store.txn),
+            self.status_fanout.request_status,
+            context.clock,
+            is_bootstrapping=is_founder,
+        )
         self.comparison = ReplicaComparison(context)
         self.corruption = CorruptionReports(context)
         self.reader_notices = ReaderNotices(context)

@@ -30,8 +30,8 @@ def check_batch_bytes(field: str, size: int, item_name: str) -> None:
     """Raise PayloadTooLarge if the items of one request total more than ``BATCH_BYTES_MAX``."""
     if size > limits.BATCH_BYTES_MAX:
         raise PayloadTooLarge(
-            f"the {item_name} in this request total {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,} bytes per "
-            "request. Send fewer at a time",
+            f"the {item_name} in this request total {size:,} bytes, "
+            f"but the limit is {limits.BATCH_BYTES_MAX:,} bytes per request. Send fewer at a time",
             detail={"field": field, "value": size, "bound": limits.BATCH_BYTES_MAX},
         )
 

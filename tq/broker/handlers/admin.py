@@ -43,8 +43,16 @@ A worker that exceeds its share lists only ``NAMES_SHOWN`` types and queues.
 """
 NAMES_SHOWN: Final = 10
 NODE_STATS: Final = (
-    "node", "version", "uptime_ms", "disk_free_bytes", "disk_is_low", "clock_offset_ms", "clock", "peers", "raft",
-)  # fmt: skip
+    "node",
+    "version",
+    "uptime_ms",
+    "disk_free_bytes",
+    "disk_is_low",
+    "clock_offset_ms",
+    "clock",
+    "peers",
+    "raft",
+)
 """The statistics that reveal nothing about queues, so that a restricted API key may see them."""
 WORKER_TASK_STATS: Final = frozenset(
     {"running", "stuck", "claimed", "completed", "failed", "stopped", "stale", "recent_completed", "recent_failed"}

@@ -56,9 +56,14 @@ class JobHandlers:
         """
         rid = message.rid
         command = commands.JobBegin(
-            message.operation, _parse_verb(message.verb), queries.filter_to_command(message.filter), message.limit,
-            message.delay_ms, message.as_of_ms, requester.principal.name or message.by or requester.peer,
-        )  # fmt: skip
+            message.operation,
+            _parse_verb(message.verb),
+            queries.filter_to_command(message.filter),
+            message.limit,
+            message.delay_ms,
+            message.as_of_ms,
+            requester.principal.name or message.by or requester.peer,
+        )
         self.propose_job(
             requester, command, lambda job, index: m.BeginJobReply(rid, index, _redact_job(requester, job)), rid
         )

@@ -127,11 +127,29 @@ class Dispatcher:
         # The submission handler for API keys that are restricted to some queues.
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
         self._handlers = collect_handlers(
-            self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
-            writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
-            LimitHandlers(replica, leadership, auditor), HookHandlers(replica, auditor), ValueHandlers(replica),
+            self,
+            admin,
+            durable_tasks,
+            failures,
+            jobs,
+            keys,
+            promises,
+            reads,
+            schedules,
+            signals,
+            subscriptions,
+            workers,
+            writes,
+            self.history,
+            self.key_values,
+            self.pubsub,
+            self.streams,
+            replica.backups,
+            LimitHandlers(replica, leadership, auditor),
+            HookHandlers(replica, auditor),
+            ValueHandlers(replica),
             DeclarationHandlers(replica),
-        )  # fmt: skip
+        )
         for lookup in LOOKUPS:
             self._handlers[lookup] = partial(misses.handle, self._handlers[lookup])
 

@@ -41,8 +41,14 @@ class DurableTaskHandlers:
         if message.status not in (None, *DURABLE_STATUSES):
             raise InvalidRequest.of("status", message.status, f"must be one of {', '.join(DURABLE_STATUSES)}")
         query = DurableQuery(
-            requester.principal.queues, message.status, message.queue, message.type, message.limit, message.cursor, message.counts
-        )  # fmt: skip
+            requester.principal.queues,
+            message.status,
+            message.queue,
+            message.type,
+            message.limit,
+            message.cursor,
+            message.counts,
+        )
 
         # This is a generator, so that the broker can serve other requests whenever the scan yields.
         def build_reply() -> Iterator[None]:

@@ -48,8 +48,11 @@ class HookHandlers:
         replica, rid = self._replica, message.rid
         if message.remove is None:
             replica.when_applied(
-                requester, rid, message.min_index, lambda: replica.chunked_replies.reply(requester, rid, self._list(requester, rid))
-            )  # fmt: skip
+                requester,
+                rid,
+                message.min_index,
+                lambda: replica.chunked_replies.reply(requester, rid, self._list(requester, rid)),
+            )
             return
         views = self._visible(requester, message.remove)
         if not views:  # The command would needlessly prevent a downgrade of a cluster that has never had a hook.

@@ -268,8 +268,11 @@ class ReadHandlers:
                 raise PayloadTooLarge(hint, detail=error.detail) from error
 
         self._replica.when_applied(
-            requester, rid, message.min_index, lambda: self._replica.chunked_replies.reply(requester, rid, build_reply())
-        )  # fmt: skip
+            requester,
+            rid,
+            message.min_index,
+            lambda: self._replica.chunked_replies.reply(requester, rid, build_reply()),
+        )
 
     @handles(m.Crons)
     def list_crons(self, requester: Requester, message: m.Crons) -> None:

@@ -392,8 +392,14 @@ class WriteHandlers:
         elif filter_ is not None and ids is None:
             # None makes the job cover the tasks that exist now. The last argument names the caller, for display.
             command = commands.JobBegin(
-                message.operation, verb, queries.filter_to_command(filter_), message.limit, delay_ms, None, requester.principal.name or requester.peer
-            )  # fmt: skip
+                message.operation,
+                verb,
+                queries.filter_to_command(filter_),
+                message.limit,
+                delay_ms,
+                None,
+                requester.principal.name or requester.peer,
+            )
             self._jobs.propose_job(
                 requester, command, lambda job, index: reply(rid, index, None, job_to_array(job)), rid
             )

@@ -161,8 +161,16 @@ class ClaimManager:
         if machine.hooks.orphaned:
             types_and_features |= frozenset(machine.hooks.aliases(machine.manifests.by_session.get(claim.session)))
         request = ParkedClaim(
-            requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms, with_waits
-        )  # fmt: skip
+            requester,
+            rid,
+            claim,
+            queues,
+            types_and_features - FEATURES,
+            types_and_features & FEATURES,
+            now_ms + wait_ms,
+            now_ms,
+            with_waits,
+        )
         if batches := self._applier.machine.batch_rules(claim.session):
             request.batches, request.types = batches, request.types.difference(batches)
         # A session has at most one waiting claim, so an older one gets an empty reply.

@@ -72,7 +72,7 @@ class LeaseHolders:
         try:
             self._propose(
                 release_command(session, held, outcome), len(held), len(held) * ITEM_BYTES, lambda _result, _index: None
-            )  # fmt: skip
+            )
         except (NotLeader, Backpressure):
             return
 

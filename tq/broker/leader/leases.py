@@ -154,7 +154,7 @@ class LeaseTable:
         wall_ms = self._clock.wall_ms()
         self.sessions[session] = WorkerSession(
             name, tuple(types), tuple(queues), now_ms + self.session_ms, wall_ms, wall_ms, key, heartbeat_at_ms=now_ms
-        )  # fmt: skip
+        )
 
     def close_session(self, session: bytes) -> None:
         self.sessions.pop(session, None)

@@ -57,9 +57,9 @@ class NodeRepair:
         """Raise InvalidRequest unless another reachable voter can provide a member with intact data."""
         if not self._list_sources(name):
             raise InvalidRequest(
-                f"cannot repair {name}: every other voter is unreachable, lacks the data or may be corrupt too. Nothing "
-                "was changed. Start the nodes that are down. If no node is intact, restore a backup, or run "
-                "`tq restore DATA_DIR --config FILE --salvage`"
+                f"cannot repair {name}: every other voter is unreachable, "
+                "lacks the data or may be corrupt too. Nothing was changed. Start the nodes that are down. "
+                "If no node is intact, restore a backup, or run `tq restore DATA_DIR --config FILE --salvage`"
             )
 
     def prepare(self, name: str) -> bytes:

@@ -31,9 +31,14 @@ class NodeReplacement:
     """
 
     def __init__(
-        self, node: Node, node_id: str, cluster_id: bytes, reachable: Collection[str],
-        wake: Callable[[], None], log: Any,
-    ) -> None:  # fmt: skip
+        self,
+        node: Node,
+        node_id: str,
+        cluster_id: bytes,
+        reachable: Collection[str],
+        wake: Callable[[], None],
+        log: Any,
+    ) -> None:
         self._node = node
         self._node_id = node_id
         self._cluster_id = cluster_id
@@ -172,8 +177,8 @@ class NodeReplacement:
         needed = max(len(voters) // 2 + 1, at_least)
         if len(available) < needed:
             raise InvalidRequest(
-                f"{error_prefix}: at least {needed} of the other voters must be reachable to keep a quorum (reachable now: "
-                f"{', '.join(available) or 'none'}). Start the nodes that are down, then try again"
+                f"{error_prefix}: at least {needed} of the other voters must be reachable to keep a quorum "
+                f"(reachable now: {', '.join(available) or 'none'}). Start the nodes that are down, then try again"
             )
 
 

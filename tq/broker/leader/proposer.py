@@ -306,7 +306,7 @@ class Proposer:
     def statistics(self) -> ProposerStatistics:
         return ProposerStatistics(
             len(self._queue), self._queued_bytes, self._entry_count, self._command_count, self._rejected_count
-        )  # fmt: skip
+        )
 
 
 def _outcome_unknown_error(reason: str) -> TqError:

@@ -130,6 +130,11 @@ class ReplicationProgress:
 def describe_verification(verification: ByteProgress) -> CatchUpProgress:
     """Return the progress of a node that is verifying a received snapshot, which only that node knows."""
     return {
-        "bytes": verification["bytes"], "of_bytes": verification["of_bytes"], "left_ms": verification["left_ms"],
-        "bytes_per_s": None, "log_bytes_per_s": None, "is_slow": False, "is_verifying": True,
-    }  # fmt: skip
+        "bytes": verification["bytes"],
+        "of_bytes": verification["of_bytes"],
+        "left_ms": verification["left_ms"],
+        "bytes_per_s": None,
+        "log_bytes_per_s": None,
+        "is_slow": False,
+        "is_verifying": True,
+    }

@@ -257,8 +257,15 @@ def _reset_identity(disk: Disk, data: bytes | None) -> None:
 
 
 def _restore(
-    disk: RealDisk, clock: Clock, random: Random, node_id: str, header: BackupHeader, fill: Callable[[LmdbStore], tuple[BackupHeader, list[str]]], *, with_keys: bool
-) -> RestoreResult:  # fmt: skip
+    disk: RealDisk,
+    clock: Clock,
+    random: Random,
+    node_id: str,
+    header: BackupHeader,
+    fill: Callable[[LmdbStore], tuple[BackupHeader, list[str]]],
+    *,
+    with_keys: bool,
+) -> RestoreResult:
     """Mark a data directory as being restored, let ``fill`` populate its store, and make it ready for a new cluster.
 
     ``header`` describes the data to restore. ``fill`` returns the final header, which may be more recent if it has

@@ -106,9 +106,15 @@ def open_stopped_node(root: str) -> Iterator[StoppedNode]:
         members = _read_members(disk, log.read_membership())
         # Describe the data as if it were a backup. There is no backup file, so the size and digest are empty.
         header = BackupHeader(
-            index, size=0, digest=b"", time_ms=keys.unpack_u64(meta.get(keys.LOG_TIME)), cluster=cluster, name=name,
-            version=VERSION, members=members,
-        )  # fmt: skip
+            index,
+            size=0,
+            digest=b"",
+            time_ms=keys.unpack_u64(meta.get(keys.LOG_TIME)),
+            cluster=cluster,
+            name=name,
+            version=VERSION,
+            members=members,
+        )
         state_position = LogPosition(0, store_index)
         if pending_snapshot is not None and pending_snapshot.index > state_position.index:
             state_position = LogPosition(pending_snapshot.term, pending_snapshot.index)

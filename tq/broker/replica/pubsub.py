@@ -206,8 +206,8 @@ class PubSub:
         """Register a subscriber under its topics and return it. Raise Backpressure at the limit of subscribers."""
         if len(self._subscribers) >= limits.PUBSUB_SUBSCRIBERS_MAX:
             raise Backpressure(
-                f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} publish/subscribe subscribers. Try again "
-                "later",
+                f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} publish/subscribe "
+                "subscribers. Try again later",
                 retry_after=1,
             )
         self._subscribers[subscriber.id] = subscriber

@@ -62,8 +62,12 @@ class Replica:
         self._compacted_for_index = store.checkpointed_index
         self._indexes_at_ticks = deque([store.checkpointed_index], maxlen=3)
         self.applier = applier = Applier(
-            store, lambda: StateMachine(store.txn, settings), node.commit_queue.read, context.new_background(), on_applied
-        )  # fmt: skip
+            store,
+            lambda: StateMachine(store.txn, settings),
+            node.commit_queue.read,
+            context.new_background(),
+            on_applied,
+        )
         self.log_time = LogTime(clock, queries.log_time_ms(store.txn), lambda: node.clock_offsets_ms.values())
         self.chunked_replies = ChunkedReplies(context)
         self.events = EventStream(applier, self.chunked_replies.run_job)

@@ -20,10 +20,16 @@ from tq.statemachine.event_batch import EventBatch
 
 FINAL_EVENTS = frozenset(
     {
-        EventKind.COMPLETED, EventKind.CANCELLED, EventKind.EXPIRED, EventKind.SKIPPED, EventKind.DEAD, EventKind.PURGED,
-        EventKind.GROUP_ENDED, EventKind.GROUP_PURGED,
+        EventKind.COMPLETED,
+        EventKind.CANCELLED,
+        EventKind.EXPIRED,
+        EventKind.SKIPPED,
+        EventKind.DEAD,
+        EventKind.PURGED,
+        EventKind.GROUP_ENDED,
+        EventKind.GROUP_PURGED,
     }
-)  # fmt: skip
+)
 STALE_MAX = 64
 """How many unused indexes the heap may hold, beyond twice the live ones, before it is rebuilt."""
 

@@ -106,7 +106,8 @@ class TaskStreams:
             return
         if self._read_count >= limits.PUBSUB_SUBSCRIBERS_MAX:
             raise Backpressure(
-                f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} stream listeners. Try again later",
+                f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} stream listeners. "
+                "Try again later",
                 retry_after=1,
             )
         read = _Read(requester, message)

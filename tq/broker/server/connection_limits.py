@@ -79,8 +79,8 @@ def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> Conne
     handshakes = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, available // 4))
     if available <= health + handshakes:
         raise ConfigError(
-            f"the open file limit is {descriptors}, but a broker needs more than {needed + health + handshakes}. Raise it "
-            "with `ulimit -n`, or with LimitNOFILE= in the systemd unit"
+            f"the open file limit is {descriptors}, but a broker needs more than "
+            f"{needed + health + handshakes}. Raise it with `ulimit -n`, or with LimitNOFILE= in the systemd unit"
         )
     return ConnectionBudget(min(clients_max, available - health - handshakes), handshakes, health)
 
@@ -94,8 +94,10 @@ def process_budget(clients_max: int, peer_count: int) -> ConnectionBudget:
     if budget.clients < clients_max:
         structlog.get_logger("tq.broker").warning(
             "the open file limit allows fewer connections than limits.connections_max. Raise it with `ulimit -n`",
-            connections=budget.clients, connections_max=clients_max, descriptors=descriptors,
-        )  # fmt: skip
+            connections=budget.clients,
+            connections_max=clients_max,
+            descriptors=descriptors,
+        )
     return budget
 
 

@@ -143,9 +143,22 @@ class WebLauncher:
         # The empty ``--listen`` keeps the child from opening its own socket, because it inherits the broker's
         # listeners.
         command = [
-            sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker_address, "--parent", str(pipe), "--listen", "",
-            "--log-level", config.log.level, "--log-format", config.log.format,
-        ]  # fmt: skip
+            sys.executable,
+            "-P",
+            "-m",
+            "tq",
+            "web",
+            "--brokers",
+            self._broker_address,
+            "--parent",
+            str(pipe),
+            "--listen",
+            "",
+            "--log-level",
+            config.log.level,
+            "--log-format",
+            config.log.format,
+        ]
         for descriptor in self._listener_fds():
             command += ["--inherited", str(descriptor)]
         http = config.http

@@ -277,9 +277,15 @@ class StatusReporter:
         node_id, nodes = context.id, context.router.address_book.nodes
         reports = {**peer_reports, node_id: self.node_status()}
         status = cluster_view(
-            context.cluster_id, context.config.cluster.name, node_id, nodes, reports, self.peer_statistics(), context.node.membership.voters,
+            context.cluster_id,
+            context.config.cluster.name,
+            node_id,
+            nodes,
+            reports,
+            self.peer_statistics(),
+            context.node.membership.voters,
             context.node.membership.get_statuses(),
-        )  # fmt: skip
+        )
         settings = self._replica.machine.settings
         status["retention"] = {
             "finished_keep_ms": settings.finished_keep_ms,

@@ -122,9 +122,14 @@ def _report_progress(chunks: Iterator[bytes], header: BackupHeader, printer: Pro
 
 def _header_to_json(head: BackupHeader) -> dict[str, Any]:
     return {
-        "cluster": head.cluster, "name": head.name, "index": head.index, "bytes": head.size, "digest": head.digest.hex(),
-        "made_at": head.time_ms / 1000, "version": head.version,
-    }  # fmt: skip
+        "cluster": head.cluster,
+        "name": head.name,
+        "index": head.index,
+        "bytes": head.size,
+        "digest": head.digest.hex(),
+        "made_at": head.time_ms / 1000,
+        "version": head.version,
+    }
 
 
 def _verify(file: Path, now: Callable[[], float]) -> BackupHeader:

@@ -42,14 +42,45 @@ if TYPE_CHECKING:
     from tq.observability.node_diagnostics import Problem
 
 PIPE_COLUMNS = (
-    "id", "role", "reachable", "term", "leader", "last", "commit", "applied", "checkpointed", "lag", "disk_free", "sync_p99",
-    "clock_offset", "uptime", "version", "address", "revision", "standing", "copy", "last_term", "log_format", "store_format",
-)  # fmt: skip
+    "id",
+    "role",
+    "reachable",
+    "term",
+    "leader",
+    "last",
+    "commit",
+    "applied",
+    "checkpointed",
+    "lag",
+    "disk_free",
+    "sync_p99",
+    "clock_offset",
+    "uptime",
+    "version",
+    "address",
+    "revision",
+    "standing",
+    "copy",
+    "last_term",
+    "log_format",
+    "store_format",
+)
 TERMINAL_COLUMNS = ("id", "role", "standing", "address", "lag", "copy", "disk_free", "uptime", "version")
 WIDE_COLUMNS = (
-    *TERMINAL_COLUMNS, "revision", "sync_p99", "clock_offset", "applied", "commit", "last", "last_term", "checkpointed", "term",
-    "leader", "log_format", "store_format",
-)  # fmt: skip
+    *TERMINAL_COLUMNS,
+    "revision",
+    "sync_p99",
+    "clock_offset",
+    "applied",
+    "commit",
+    "last",
+    "last_term",
+    "checkpointed",
+    "term",
+    "leader",
+    "log_format",
+    "store_format",
+)
 MEMBERSHIP_LABELS = {"votes": "voter", "joins": "joining", "spare": "standby", "leaves": "leaving", "waits": "waiting"}
 """Terminal labels for the values of a node's ``standing`` field."""
 DIAGNOSTICS_TIMEOUT_S = 5.0

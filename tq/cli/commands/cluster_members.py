@@ -249,9 +249,10 @@ class MembershipCommand:
             store_bytes = self._client.stats()["store"]["used_bytes"]
             if free_bytes < store_bytes:
                 print_message(
-                    f"warning: {node['id']} has {format_bytes(free_bytes)} of free disk space, but a second copy of the "
-                    f"data needs about {format_bytes(store_bytes)}. Enlarge its disk first. Otherwise, the repair may "
-                    "stall until you move the lost-N subdirectory of its data directory to another disk"
+                    f"warning: {node['id']} has {format_bytes(free_bytes)} of free disk space, "
+                    f"but a second copy of the data needs about {format_bytes(store_bytes)}. Enlarge its disk first. "
+                    "Otherwise, the repair may stall until you move the lost-N subdirectory of its data directory to "
+                    "another disk"
                 )
 
     def is_usable(self, plan: Plan, status: ClusterStatus, name: str) -> bool:

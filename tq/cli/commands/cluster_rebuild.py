@@ -71,10 +71,11 @@ def rebuild(
         with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
             client.replace_node(node, None)  # Without a data directory ID, this only checks that a rebuild is possible.
             confirm(
-                context, yes,
+                context,
+                yes,
                 f"Discard the data of {node} in {disk.root}? The files are moved aside, and the cluster never accepts "
                 "them again.",
-            )  # fmt: skip
+            )
             _replace_data_dir(disk, node, lambda incarnation: client.replace_node(node, incarnation))
     print_message(
         f"{node} can now rejoin the cluster with an empty data directory. Start its broker, which will copy all data "
@@ -118,8 +119,8 @@ def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[s
         incarnation, old_files_dir = offline_rebuild.begin(disk, RealRandom(), node)
     if old_files_dir is not None:
         print_message(
-            f"moved the old files to {disk.root}/{old_files_dir}. Delete them once this node is up to date and you have "
-            "confirmed that the other nodes lost no data"
+            f"moved the old files to {disk.root}/{old_files_dir}. "
+            "Delete them once this node is up to date and you have confirmed that the other nodes lost no data"
         )
     response = admit(incarnation)
     with as_owner(disk.root):

@@ -257,7 +257,8 @@ def _init_machines(
         echo(str(file))
     if requested_name not in (None, shared.name):
         print_message(
-            f"ignored --name {requested_name}, because the new nodes must use the existing cluster's name, {shared.name}"
+            f"ignored --name {requested_name}, because the new nodes must use the existing cluster's name, "
+            f"{shared.name}"
         )
     if is_adding:
         _print_added_node_steps(shared.peers, names)
@@ -296,8 +297,10 @@ def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
         brokers = ",".join(f"tqs://{machine.format_address(machine.ports[0])}" for machine in machines)
         status_command = command(
             "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
-            brokers, folder / config_init.CA_CERT_FILE, folder / machines[0].name / config_init.ADMIN_KEY_FILE,
-        )  # fmt: skip
+            brokers,
+            folder / config_init.CA_CERT_FILE,
+            folder / machines[0].name / config_init.ADMIN_KEY_FILE,
+        )
         print_message(
             "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
             f"with `{status_command}`"

@@ -107,9 +107,12 @@ def create_shared_config(
     admin_key = b"" if first_config is None else first_node.read_admin_key(first_config.config)
     settings = "" if first_config is None else first_node.render_kept_sections(first_config, shared_only=True)
     return SharedConfig(
-        name, authority.create_ca(name, now_s, CA_VALID_DAYS), f"{secret}\n".encode(),
-        admin_key or f"{api_keys.new(random).text}\n".encode(), extra_settings=settings,
-    )  # fmt: skip
+        name,
+        authority.create_ca(name, now_s, CA_VALID_DAYS),
+        f"{secret}\n".encode(),
+        admin_key or f"{api_keys.new(random).text}\n".encode(),
+        extra_settings=settings,
+    )
 
 
 def read_shared_config(folder: Path, authority: Any) -> SharedConfig:

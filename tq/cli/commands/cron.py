@@ -34,8 +34,22 @@ from tq.model.admin_options import SCHEDULE
 from tq.util.shell_quote import command
 
 PIPE_COLUMNS = (
-    "name", "expression", "tz", "next", "next_utc", "last_state", "last_at", "type", "queue", "paused", "runs", "skipped", "missed", "last_id", "last_error",
-)  # fmt: skip
+    "name",
+    "expression",
+    "tz",
+    "next",
+    "next_utc",
+    "last_state",
+    "last_at",
+    "type",
+    "queue",
+    "paused",
+    "runs",
+    "skipped",
+    "missed",
+    "last_id",
+    "last_error",
+)
 TERMINAL_COLUMNS = ("name", "next", "next_utc", "last", "expression", "tz", "type", "queue", "skipped", "missed")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the schedule.")]
@@ -145,9 +159,16 @@ def _build_terminal_rows(env: CliEnv, schedule: Any) -> list[dict[str, Any]]:
             "ago"
         )
     first_row = {
-        "name": schedule.name, "next": _describe_pause(schedule) or ("" if schedule.next else "no more runs"), "last": last_run, "expression": schedule.expression, "tz": schedule.tz,
-        "type": schedule.type, "queue": schedule.queue, "skipped": schedule.skipped, "missed": schedule.missed,
-    }  # fmt: skip
+        "name": schedule.name,
+        "next": _describe_pause(schedule) or ("" if schedule.next else "no more runs"),
+        "last": last_run,
+        "expression": schedule.expression,
+        "tz": schedule.tz,
+        "type": schedule.type,
+        "queue": schedule.queue,
+        "skipped": schedule.skipped,
+        "missed": schedule.missed,
+    }
     rows = [
         {
             "next": _format_local_time(schedule, epoch),

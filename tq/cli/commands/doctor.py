@@ -264,9 +264,10 @@ def _check_declared_queues(client: Client) -> Iterator[Row]:
             for task in client.list(queue=queue, type=type_, state="pending", limit=1).tasks:
                 if declared := client.explain(task.id).facts.get("declared_queue"):
                     text = (
-                        f"Tasks of type {type_} are pending in queue {queue}, but their code declares queue {declared}. "
-                        f"Run them with `{quote_command('tq worker MODULE --queues {}', queue)}`. For new tasks, name "
-                        "the queue in each submission, or use `App(publish_options=True)`"
+                        f"Tasks of type {type_} are pending in queue {queue}, "
+                        f"but their code declares queue {declared}. "
+                        f"Run them with `{quote_command('tq worker MODULE --queues {}', queue)}`. For new tasks, "
+                        "name the queue in each submission, or use `App(publish_options=True)`"
                     )
                     yield _build_finding(None, "declared queue", text, is_problem=True)
     except TqError as error:
@@ -306,14 +307,16 @@ def _check_limits(client: Client) -> Iterator[Row]:
     for limit in limits:
         if limit.kind is None:
             text = (
-                f"Tasks use the limit {limit.name}, but no worker declares it, so it is not enforced. Check the spelling, "
-                f"declare it with `app.limit`, or run `{quote_command('tq limits set {} --rate RATE', limit.name)}`"
+                f"Tasks use the limit {limit.name}, but no worker declares it, so it is not enforced. "
+                "Check the spelling, declare it with `app.limit`, "
+                f"or run `{quote_command('tq limits set {} --rate RATE', limit.name)}`"
             )
             yield _build_finding(None, "limits", text, is_problem=True)
         elif limit.source == "code" and limit.waiting and not limit.workers:
             text = (
-                f"Pending tasks need the limit {limit.name}, which no connected worker declares. If a deploy has removed "
-                f"or renamed it, release them with `{quote_command('tq limits unset {}', limit.name)}`"
+                f"Pending tasks need the limit {limit.name}, which no connected worker declares. "
+                "If a deploy has removed or renamed it, release them with "
+                f"`{quote_command('tq limits unset {}', limit.name)}`"
             )
             yield _build_finding(None, "limits", text, state_otherwise="note")
 

@@ -19,9 +19,16 @@ if TYPE_CHECKING:
     from tq.client.sync_client import Client
 
 KIND_COLOURS = {
-    "completed": "green", "dead": "red", "failed": "red", "crashed": "red", "timed_out": "red", "started": "cyan",
-    "cancelled": "magenta", "expired": "magenta", "stale_refused": "yellow",
-}  # fmt: skip
+    "completed": "green",
+    "dead": "red",
+    "failed": "red",
+    "crashed": "red",
+    "timed_out": "red",
+    "started": "cyan",
+    "cancelled": "magenta",
+    "expired": "magenta",
+    "stale_refused": "yellow",
+}
 
 QUEUE_KINDS = ("queue_paused", "queue_resumed", "queue_set")
 """Event kinds that concern a whole queue and have no task."""

@@ -25,8 +25,17 @@ from tq.cli.output.watch import fetch_and_print
 from tq.util.quantities import pluralize
 
 PIPE_COLUMNS = (
-    "dead", "retrying", "error", "place", "queue", "type", "first_at", "last_at", "message", "example",
-)  # fmt: skip
+    "dead",
+    "retrying",
+    "error",
+    "place",
+    "queue",
+    "type",
+    "first_at",
+    "last_at",
+    "message",
+    "example",
+)
 TERMINAL_COLUMNS = ("dead", "retrying", "error", "place", "message", "type", "last_at")
 WIDE_COLUMNS = (*TERMINAL_COLUMNS, "first_at", "queue", "example")
 UNSHORTENED_COLUMNS = ("error", "place")

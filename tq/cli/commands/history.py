@@ -118,12 +118,14 @@ def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
     """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``chart_width`` characters."""
     rows = [
         {
-            "type": run_time.type, "queue": run_time.queue, "median": times.format_duration(run_time.median),
+            "type": run_time.type,
+            "queue": run_time.queue,
+            "median": times.format_duration(run_time.median),
             "slow": times.format_duration(run_time.slow),
             "last_hour": draw_sparkline(run_time.trend, chart_width, is_gauge=True),
         }
         for run_time in activity.run_times
-    ]  # fmt: skip
+    ]
     if rows:
         render.print_styled(env, "")
         render.print_rows(env, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))

@@ -55,14 +55,51 @@ def register(app: typer.Typer) -> None:
 # ---- list ----------------------------------------------------------------------------------------------
 
 PIPE_COLUMNS = (
-    "name", "pending_total", "running", "scheduled", "waiting", "completed", "dead", "paused", "max_length", "timeout",
-    "expires_in", "result_ttl", "retry", "finished_keep", "dead_keep", "concurrency", "rate", "key_concurrency", "key_rate", "wait_max",
+    "name",
+    "pending_total",
+    "running",
+    "scheduled",
+    "waiting",
+    "completed",
+    "dead",
+    "paused",
+    "max_length",
+    "timeout",
+    "expires_in",
+    "result_ttl",
+    "retry",
+    "finished_keep",
+    "dead_keep",
+    "concurrency",
+    "rate",
+    "key_concurrency",
+    "key_rate",
+    "wait_max",
     "blocked",
-)  # fmt: skip
+)
 TERMINAL_COLUMNS = (
-    "name", "pending_total", "blocked", "running", "scheduled", "dead", "paused", "concurrency", "rate", "max_length", "waiting", "retry", "timeout",
-    "expires_in", "key_concurrency", "key_rate", "wait_max", "result_ttl", "finished_keep", "dead_keep", "completed",
-)  # fmt: skip
+    "name",
+    "pending_total",
+    "blocked",
+    "running",
+    "scheduled",
+    "dead",
+    "paused",
+    "concurrency",
+    "rate",
+    "max_length",
+    "waiting",
+    "retry",
+    "timeout",
+    "expires_in",
+    "key_concurrency",
+    "key_rate",
+    "wait_max",
+    "result_ttl",
+    "finished_keep",
+    "dead_keep",
+    "completed",
+)
 DURATION_SETTINGS = ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep", "wait_max")
 VERBATIM_SETTINGS = ("max_length", "concurrency", "rate", "key_concurrency", "key_rate")
 

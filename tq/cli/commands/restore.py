@@ -157,7 +157,8 @@ def _restore(
         last_write = max((path.stat().st_mtime for path in Path(old_files_dir, "raft").glob("*.seg")), default=None)
         written_note = "" if last_write is None else f" (last written at {times.format_timestamp(last_write)})"
         print_message(
-            f"moved the previous contents of {disk.root}{written_note} to {old_files_dir}. Delete them once the new cluster works"
+            f"moved the previous contents of {disk.root}{written_note} to {old_files_dir}. "
+            "Delete them once the new cluster works"
         )
     return restored
 
@@ -212,9 +213,9 @@ def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence
         return
     are_peers_final = not peers_differ and len(peers) in CLUSTER_SIZES
     print_message(
-        f"Start the broker of {node}, and start {join_names(others) if are_peers_final else 'the other nodes'} with empty "
-        "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
-        "`tq cluster wait-ready`"
+        f"Start the broker of {node}, and start "
+        f"{join_names(others) if are_peers_final else 'the other nodes'} with empty data directories. "
+        "The cluster forms only when every node in cluster.peers is running. Then run `tq cluster wait-ready`"
     )
 
 

@@ -63,10 +63,36 @@ LIST_TERMINAL_COLUMNS = (
     "crashes",
 )
 STATUS_FIELDS = (
-    "id", "type", "queue", "priority", "state", "cancelling", "reason", "attempt", "attempts_max", "crashes", "fence",
-    "worker", "progress", "running_steps", "divergence", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "awaited_by", "tags", "headers", *DISPLAYED_FIELDS,
-    "payload", "result", "error",
-)  # fmt: skip
+    "id",
+    "type",
+    "queue",
+    "priority",
+    "state",
+    "cancelling",
+    "reason",
+    "attempt",
+    "attempts_max",
+    "crashes",
+    "fence",
+    "worker",
+    "progress",
+    "running_steps",
+    "divergence",
+    "created_at",
+    "due_at",
+    "started_at",
+    "ended_at",
+    "expires_at",
+    "deadline_at",
+    "depends_on",
+    "awaited_by",
+    "tags",
+    "headers",
+    *DISPLAYED_FIELDS,
+    "payload",
+    "result",
+    "error",
+)
 CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")
 """The fields that replace the raw payload of a Celery task."""
 LEADER_TIMEOUT_S = 2.0

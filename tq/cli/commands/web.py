@@ -128,9 +128,12 @@ def web(
     log_setup.configure(log_level, log_format)
     try:
         http = HttpSection(
-            hosts=",".join(host or []), origins=",".join(origin or []), path_prefix=path_prefix,
-            proxies=",".join(proxy or []), log_url=log_url,
-        )  # fmt: skip
+            hosts=",".join(host or []),
+            origins=",".join(origin or []),
+            path_prefix=path_prefix,
+            proxies=",".join(proxy or []),
+            log_url=log_url,
+        )
     except ValueError as error:
         raise ConfigError(str(error)) from None
     access = get_env(context).access

@@ -25,8 +25,20 @@ from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 
 PIPE_COLUMNS = (
-    "name", "running", "slots", "stuck", "types", "queues", "opened_at", "heard_at", "draining", "cpu_percent", "rss_bytes", "version", "revision",
-)  # fmt: skip
+    "name",
+    "running",
+    "slots",
+    "stuck",
+    "types",
+    "queues",
+    "opened_at",
+    "heard_at",
+    "draining",
+    "cpu_percent",
+    "rss_bytes",
+    "version",
+    "revision",
+)
 TERMINAL_COLUMNS = ("name", "busy", "queues", "types", "heard_at", "draining", "stuck", "cpu", "memory")
 WIDE_COLUMNS = (*TERMINAL_COLUMNS, "opened_at", "version", "revision", "app_version")
 

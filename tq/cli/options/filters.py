@@ -148,8 +148,11 @@ Limit = Annotated[
 
 
 TIME_FIELDS = {
-    "since": "created_since", "until": "created_until", "ended_since": "ended_since", "older_than": "ended_until",
-}  # fmt: skip
+    "since": "created_since",
+    "until": "created_until",
+    "ended_since": "ended_since",
+    "older_than": "ended_until",
+}
 """The client's filter argument for each time option."""
 
 

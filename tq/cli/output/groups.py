@@ -11,8 +11,19 @@ from tq.model.explain_facts import ExplainFacts
 from tq.observability.task_advice import RERUN_PARENT
 
 FIELDS = (
-    "id", "name", "state", "cancelling", "reason", "members", "open", "group", "awaited_by", "queues", "created_at", "ended_at"
-)  # fmt: skip
+    "id",
+    "name",
+    "state",
+    "cancelling",
+    "reason",
+    "members",
+    "open",
+    "group",
+    "awaited_by",
+    "queues",
+    "created_at",
+    "ended_at",
+)
 SUMMARY_COUNTS = frozenset({"total", "failed"})
 """The entries of a group's member counts that are totals rather than states."""
 

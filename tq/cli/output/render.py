@@ -25,9 +25,17 @@ if TYPE_CHECKING:
 Row = dict[str, Any]
 
 STATE_COLOURS = {
-    "pending": "yellow", "scheduled": "blue", "waiting": "blue", "running": "cyan", "cancelling": "magenta",
-    "completed": "green", "dead": "red", "cancelled": "magenta", "expired": "magenta", "skipped": "magenta",
-}  # fmt: skip
+    "pending": "yellow",
+    "scheduled": "blue",
+    "waiting": "blue",
+    "running": "cyan",
+    "cancelling": "magenta",
+    "completed": "green",
+    "dead": "red",
+    "cancelled": "magenta",
+    "expired": "magenta",
+    "skipped": "magenta",
+}
 HIDDEN_WHEN_ZERO = ("attempt", "crashes", "snoozes", "waiting", "completed")
 """Fields that a terminal omits when they are zero."""
 ID_COLUMNS = ("id", "operation")
@@ -39,10 +47,21 @@ PATH_COLUMNS = ("place", "type", "types")
 UNSHORTENED_COLUMNS = ("state", "next", "next_utc")
 """Columns that are never shortened in any table."""
 TITLES = {
-    "dead_keep": "keep dead", "facts": "details", "finished_keep": "keep finished", "first_at": "first seen",
-    "heard_at": "last seen", "last_at": "last seen", "looked": "examined", "opened_at": "connected", "place": "location",
-    "slow": "p95", "standing": "membership", "took": "duration", "used_at": "last used", "verb": "action",
-}  # fmt: skip
+    "dead_keep": "keep dead",
+    "facts": "details",
+    "finished_keep": "keep finished",
+    "first_at": "first seen",
+    "heard_at": "last seen",
+    "last_at": "last seen",
+    "looked": "examined",
+    "opened_at": "connected",
+    "place": "location",
+    "slow": "p95",
+    "standing": "membership",
+    "took": "duration",
+    "used_at": "last used",
+    "verb": "action",
+}
 """Terminal titles for columns whose field name is unclear. Piped output keeps the field names."""
 VALUE_CELLS_MAX = 400
 """The maximum length of a payload or result on a terminal."""

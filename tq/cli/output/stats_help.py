@@ -100,7 +100,7 @@ DESCRIPTIONS = {
     "store.checkpoint_ms_max": "duration of the longest checkpoint",
     "store.readers": "open read transactions, such as for snapshots",
     "store.readers_ended": "read transactions aborted by a store resize",
-}  # fmt: skip
+}
 """Descriptions by name pattern. ``*`` matches a queue, node or table name, and the first match wins."""
 _PATTERNS = [(re.compile(re.escape(pattern).replace(r"\*", ".*")), text) for pattern, text in DESCRIPTIONS.items()]
 

@@ -76,7 +76,8 @@ def _print_refresh(
         echo(CLEAR_SCREEN, nl=False, raw=env.is_terminal())
         render.print_styled(
             env,
-            f"every {times.format_duration(interval_s)}, at {times.format_time_of_day(env.now())[:8]} UTC (Ctrl-C to stop)",
+            f"every {times.format_duration(interval_s)}, "
+            f"at {times.format_time_of_day(env.now())[:8]} UTC (Ctrl-C to stop)",
         )
         print_table(result, env.terminal_size()[1] - LINES_RESERVED)
     else:

@@ -171,8 +171,8 @@ class ClusterOperations(BaseOperations):
             if self.clock.monotonic_ms() >= end_ms:
                 target = reply.answer["to"] or "the other node"
                 raise BrokerUnavailable(
-                    f"the leadership transfer failed: {target} did not become the leader within {TRANSFER_TIMEOUT_MS / 1000:g} "
-                    "s. Run `tq cluster-status` to check the nodes."
+                    f"the leadership transfer failed: {target} did not become the leader within "
+                    f"{TRANSFER_TIMEOUT_MS / 1000:g} s. Run `tq cluster-status` to check the nodes."
                 )
             yield Pause(TRANSFER_POLL_MS)
 
@@ -291,7 +291,7 @@ class ClusterOperations(BaseOperations):
         try:
             reply = yield from self.request(
                 lambda rid: m.Backup(rid, id, offset, index, wants_members, wants_progress), m.BackupReply, timeout
-            )  # fmt: skip
+            )
         except Unsupported:  # Brokers of 0.2.0 report no members, and those before 0.5.0 report no progress.
             reply = yield from self.request(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
         return BackupPart(

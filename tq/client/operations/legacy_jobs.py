@@ -137,7 +137,7 @@ def _fetch_page(
     # client's default timeout.
     reply = yield from operations.request(
         lambda rid: m.ListTasks(rid, wire_filter, PAGE_SIZE, cursor, operations.read_index()), m.ListReply, None
-    )  # fmt: skip
+    )
     return [decode.task_info(row, reply.index) for row in reply.tasks], reply.cursor
 
 

@@ -10,16 +10,47 @@ from tq.util.submission_log import get_submission_logger
 
 T = TypeVar("T")
 
-IMMEDIATE_WRITES: Final = frozenset({
-    "complete", "fail", "settle", "resolve", "run_again",
-    "cancel", "cancel_many", "cancel_where", "retry", "retry_many", "retry_where",
-    "purge", "purge_many", "purge_where", "stop_job",
-    "pause", "resume", "set_queue", "remove_hooks", "drain_worker",
-    "set_cron", "set_cron_spec", "remove_cron", "pause_cron", "resume_cron", "run_cron",
-    "set_limit", "unset_limit", "pause_limit", "resume_limit",
-    "create_key", "revoke_key", "rotate_key",
-    "transfer_leadership", "add_node", "remove_node", "replace_node",
-})  # fmt: skip
+IMMEDIATE_WRITES: Final = frozenset(
+    {
+        "complete",
+        "fail",
+        "settle",
+        "resolve",
+        "run_again",
+        "cancel",
+        "cancel_many",
+        "cancel_where",
+        "retry",
+        "retry_many",
+        "retry_where",
+        "purge",
+        "purge_many",
+        "purge_where",
+        "stop_job",
+        "pause",
+        "resume",
+        "set_queue",
+        "remove_hooks",
+        "drain_worker",
+        "set_cron",
+        "set_cron_spec",
+        "remove_cron",
+        "pause_cron",
+        "resume_cron",
+        "run_cron",
+        "set_limit",
+        "unset_limit",
+        "pause_limit",
+        "resume_limit",
+        "create_key",
+        "revoke_key",
+        "rotate_key",
+        "transfer_leadership",
+        "add_node",
+        "remove_node",
+        "replace_node",
+    }
+)
 """The client methods that change the cluster immediately, even while an outbox is active.
 
 ``signal`` raises instead. ``publish`` and ``update_key_values`` are not listed, because Celery sends its events and
@@ -33,7 +64,8 @@ def warn_if_bypassing_outbox(method: str) -> bool:
         return False
     get_submission_logger("tq.client.outbox").warning(
         "tq: `%s()` was called inside a transaction with an outbox. The outbox stores only tasks, so this call takes "
-        "effect immediately, and a rollback does not undo it. Call it after the commit, or submit a task that calls it.",
+        "effect immediately, and a rollback does not undo it. Call it after the commit, "
+        "or submit a task that calls it.",
         method,
     )
     return True

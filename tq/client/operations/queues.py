@@ -129,10 +129,19 @@ class QueueOperations(BaseOperations):
             ```
         """
         settings: dict[str, Any] = {
-            "max_length": max_length, "timeout": timeout, "expires_in": expires_in, "result_ttl": result_ttl,
-            "retry": retry, "finished_keep": finished_keep, "dead_keep": dead_keep, "rate": rate,
-            "concurrency": concurrency, "key_rate": key_rate, "key_concurrency": key_concurrency, "wait_max": wait_max,
-        }  # fmt: skip
+            "max_length": max_length,
+            "timeout": timeout,
+            "expires_in": expires_in,
+            "result_ttl": result_ttl,
+            "retry": retry,
+            "finished_keep": finished_keep,
+            "dead_keep": dead_keep,
+            "rate": rate,
+            "concurrency": concurrency,
+            "key_rate": key_rate,
+            "key_concurrency": key_concurrency,
+            "wait_max": wait_max,
+        }
         changes = {
             field.wire_name: _encode_setting(field, settings[field.name])
             for field in QUEUE
@@ -152,7 +161,7 @@ class QueueOperations(BaseOperations):
         author = check_text("by", by or self.caller_name)
         reply = yield from self.request(
             lambda rid: m.SetQueue(rid, operation_id, queue, changes, author), m.SetQueueReply, timeout
-        )  # fmt: skip
+        )
         return decode.queue_settings(reply.settings)
 
 

@@ -12,9 +12,16 @@ from kombu.common import Broadcast
 from kombu.utils.imports import symbol_by_name
 
 _SETTINGS: Final = (
-    "worker_autoscaler", "worker_consumer", "worker_direct", "worker_max_memory_per_child",
-    "worker_max_tasks_per_child", "worker_pool", "worker_send_task_events", "worker_state_db", "worker_timer",
-)  # fmt: skip
+    "worker_autoscaler",
+    "worker_consumer",
+    "worker_direct",
+    "worker_max_memory_per_child",
+    "worker_max_tasks_per_child",
+    "worker_pool",
+    "worker_send_task_events",
+    "worker_state_db",
+    "worker_timer",
+)
 _SIGNALS: Final = ("heartbeat_sent", "task_rejected", "task_unknown", "worker_before_create_process")
 
 

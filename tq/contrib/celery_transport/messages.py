@@ -80,7 +80,7 @@ def build_task_spec(
         id=task_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
         # If the tq ID is not derived from Celery's ID, a tag keeps Celery's ID searchable.
         tags=() if not id or task_id else (id[: limits.TAG_CHARS_MAX],),
-    )  # fmt: skip
+    )
 
 
 def create_delivery_tag(headers: dict[str, Any]) -> DeliveryTag:

@@ -14,10 +14,24 @@ from tq.client.validation import check_bool
 from tq.contrib.django.task_options import validate_options
 from tq.errors import TqError
 
-APP_OPTIONS: Final = frozenset({
-    "brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "unreachable_timeout", "reach",
-    "codec", "middleware", "worker_middleware", "publish_options", "runtime", "edition",
-})  # fmt: skip
+APP_OPTIONS: Final = frozenset(
+    {
+        "brokers",
+        "api_key",
+        "tls",
+        "ca_file",
+        "insecure",
+        "timeout",
+        "unreachable_timeout",
+        "reach",
+        "codec",
+        "middleware",
+        "worker_middleware",
+        "publish_options",
+        "runtime",
+        "edition",
+    }
+)
 BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "submit_on_commit", "deduplicate_replays", "task"}
 
 

@@ -30,7 +30,8 @@ def _import_framework() -> Any:
             if error.name != name:
                 raise
     raise ImproperlyConfigured(
-        "Django's task framework is missing, because it was added in Django 6.0. Run `pip install django-tasks` and add "
+        "Django's task framework is missing, because it was added in Django 6.0. "
+        "Run `pip install django-tasks` and add "
         '"django_tasks" to INSTALLED_APPS'
     )
 
@@ -39,8 +40,8 @@ framework: Final = _import_framework()
 NAME: Final[str] = framework.__name__
 if find_spec(f"{NAME}.base") is None:
     raise ImproperlyConfigured(
-        f"tq needs django-tasks 0.9 or newer, but {version('django-tasks')} is installed. Upgrade it, together with any "
-        "package that pins it, such as Wagtail before 7.2"
+        f"tq needs django-tasks 0.9 or newer, but {version('django-tasks')} is installed. Upgrade it, "
+        "together with any package that pins it, such as Wagtail before 7.2"
     )
 backends_base: Final = import_module(f"{NAME}.backends.base")
 base: Final = import_module(f"{NAME}.base")

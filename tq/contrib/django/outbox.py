@@ -33,8 +33,8 @@ def get_outbox_alias() -> str | None:
     if alias is None or (isinstance(alias, str) and alias in connections):
         return alias
     raise ImproperlyConfigured(
-        f"TQ_OUTBOX = {quote_safely(alias)} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
-        "disable the outbox."
+        f"TQ_OUTBOX = {quote_safely(alias)} is not the alias of a database. Set it to one of {list(connections)}, "
+        "or to None to disable the outbox."
     )
 
 

@@ -42,7 +42,8 @@ class DjangoDatabase(Database):
         self._alias = (get_outbox_alias() or DEFAULT_DB_ALIAS) if alias is None else alias
         if self._alias not in list(connections):
             raise ConfigError(
-                f"unknown database alias {redact_urls.quote_safely(self._alias)}. The DATABASES setting defines: {', '.join(connections)}"
+                f"unknown database alias {redact_urls.quote_safely(self._alias)}. The DATABASES setting defines: "
+                f"{', '.join(connections)}"
             )
         # The watchdog is a thread that shuts the connection down if the server stops responding. Django's connections
         # are thread-local, so the connection in use is stored here, where the watchdog can reach it.
@@ -178,7 +179,8 @@ def get_relay_target(backend: str) -> Any:
             return app
     elif backend != "default":
         raise ConfigError(
-            f"unknown backend {redact_urls.quote_safely(backend)}. The TASKS setting defines: {', '.join(backends) or 'none'}"
+            f"unknown backend {redact_urls.quote_safely(backend)}. The TASKS setting defines: "
+            f"{', '.join(backends) or 'none'}"
         )
     return Client(None)
 

@@ -124,8 +124,9 @@ class Destinations:
         if not check.is_logged:
             log.warning(
                 "rows submitted for the brokers %s are assumed to be for this relay's cluster: %s",
-                escape_unprintable(destination), reason,
-            )  # fmt: skip
+                escape_unprintable(destination),
+                reason,
+            )
             check.is_logged = True
         return None
 

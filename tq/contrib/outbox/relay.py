@@ -441,7 +441,10 @@ class Relay:
         self._skipped_rows = _without_expired(self._skipped_rows, now_ms)
         self._other_cluster_types = _without_expired(self._other_cluster_types, now_ms)
         # Select when the oldest sendable row was first sent, or else when it was created.
-        query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
+        query = (
+            f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER "
+            "BY seq LIMIT 1"
+        )
         with self._database.read_only():
             oldest = self._database.run(query, *self._list_skipped_values())
             has_work = bool(oldest) and self._lease.is_available()
@@ -515,7 +518,8 @@ class Relay:
         """
         run = self._database.run
         sizes = run(
-            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
+            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT "
+            f"{BATCH_TASKS_MAX}",
             *self._list_skipped_values(),
         )
         batch_seqs: list[int] = []
@@ -664,8 +668,13 @@ class Relay:
             level,
             "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
             "delete it with `--drop %d`",
-            escape_unprintable(task_id), task_type, seq, message, seq, seq,
-        )  # fmt: skip
+            escape_unprintable(task_id),
+            task_type,
+            seq,
+            message,
+            seq,
+            seq,
+        )
 
     def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:
         """Return the rows that are meant for this relay's cluster. The other rows stay in the outbox for their own

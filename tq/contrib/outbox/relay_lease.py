@@ -67,8 +67,12 @@ class Lease:
         self._run(
             "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? "
             "WHERE id = 1 AND (holder = ? OR until_ms < ? OR until_ms > ?)",
-            self._name, now_ms + LEASE_MS, self._name, now_ms, now_ms + 2 * LEASE_MS,
-        )  # fmt: skip
+            self._name,
+            now_ms + LEASE_MS,
+            self._name,
+            now_ms,
+            now_ms + 2 * LEASE_MS,
+        )
         holders = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
         if _LEASE_ROW not in holders:
             self._insert(_LEASE_ROW, now_ms + LEASE_MS)

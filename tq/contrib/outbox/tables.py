@@ -52,7 +52,8 @@ def statements(kind: str) -> list[str]:
     """
     if not isinstance(kind, str) or kind not in _TYPES:
         raise ConfigError(
-            f'invalid kind {quote_safely(kind)}: statements exist for "postgresql" and "sqlite". In a Django project, run '
+            f'invalid kind {quote_safely(kind)}: statements exist for "postgresql" and "sqlite". '
+            "In a Django project, run "
             "`manage.py migrate`"
         )
     return [table.format(**_TYPES[kind]).strip() for table in _TABLES.values()]
@@ -72,8 +73,8 @@ def open_database(url: str) -> Database:
     if kind == "sqlite" and rest.startswith("/") and rest not in ("/", "/:memory:"):
         return Sqlite(rest[1:])
     raise ConfigError(
-        f"unsupported database address {f'{kind}://...' if kind else quote_safely(url)}. Use postgresql://USER@HOST/NAME or "
-        "sqlite:///FILE. In a Django project, run `manage.py tq_outbox`"
+        f"unsupported database address {f'{kind}://...' if kind else quote_safely(url)}. "
+        "Use postgresql://USER@HOST/NAME or sqlite:///FILE. In a Django project, run `manage.py tq_outbox`"
     )
 
 

@@ -45,8 +45,8 @@ def describe_missing_log(path: str) -> str:
     return (
         f"the Raft log in {path}/ is missing or empty, but this node had one before. The node cannot start, because "
         "it may have lost writes that it acknowledged. Put the latest data directory back. If it is lost, run "
-        f"{REBUILD_COMMAND} on a cluster node. On a single node, move the data directory aside, then restore a backup or "
-        "start without data"
+        f"{REBUILD_COMMAND} on a cluster node. On a single node, move the data directory aside, "
+        "then restore a backup or start without data"
     )
 
 
@@ -80,13 +80,17 @@ def describe_removed_node(node_id: str) -> str:
 
 
 def describe_cluster_mismatch(node_id: str, peer: str) -> str:
-    return f"{node_id} {legacy_text.OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
+    return (
+        f"{node_id} {legacy_text.OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, "
+        "and keep both data directories"
+    )
 
 
 def describe_foreign_data(node_id: str) -> str:
     """Return the error message for a node whose data directory belongs to a different cluster."""
     return (
-        f"{node_id} {legacy_text.OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
+        f"{node_id} {legacy_text.OTHER_DATA}. Do not delete its data directory: "
+        "it may hold the only copy of that cluster's tasks. "
         "Run `tq cluster-status` and `tq stats` against each cluster to find out which one you need, and stop the other"
     )
 
@@ -96,10 +100,11 @@ def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
     cluster.
     """
     return (
-        f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: {', '.join(peers)}. Each "
-        "cluster may hold the only copy of its tasks, so delete no data directory. To keep both clusters, remove those "
-        "nodes from cluster.peers and restart this broker. To make them one, stop the nodes whose data you do not need, "
-        "move their data directories aside, start them again, and add them with `tq cluster add`"
+        f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: "
+        f"{', '.join(peers)}. Each cluster may hold the only copy of its tasks, so delete no data directory. "
+        "To keep both clusters, remove those nodes from cluster.peers and restart this broker. To make them one, "
+        "stop the nodes whose data you do not need, move their data directories aside, start them again, "
+        "and add them with `tq cluster add`"
     )
 
 
@@ -107,8 +112,8 @@ def describe_existing_cluster(node_id: str, member: str, cluster_id: bytes) -> s
     """Explain that an empty node will not create a cluster, because ``member`` of an existing one has contacted it."""
     return (
         f"{node_id} has an empty data directory and does not create a new cluster, because {member} of the existing "
-        f"cluster {cluster_id.hex()[:8]} has contacted it. Keep the data directory of {member}: it may hold the only copy "
-        f"of your tasks. {_describe_recovery(node_id)}"
+        f"cluster {cluster_id.hex()[:8]} has contacted it. Keep the data directory of {member}: "
+        f"it may hold the only copy of your tasks. {_describe_recovery(node_id)}"
     )
 
 

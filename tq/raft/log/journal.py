@@ -145,9 +145,16 @@ class Journal:
     """
 
     def __init__(
-        self, disk: Disk, random: Random, terms: TermStore, segments: list[Segment], term_runs: list[tuple[int, int]],
-        commit_index: int, segment_bytes: int, tail_bytes_max: int,
-    ) -> None:  # fmt: skip
+        self,
+        disk: Disk,
+        random: Random,
+        terms: TermStore,
+        segments: list[Segment],
+        term_runs: list[tuple[int, int]],
+        commit_index: int,
+        segment_bytes: int,
+        tail_bytes_max: int,
+    ) -> None:
         self._disk = disk
         self._random = random
         self._term_store = terms
@@ -297,9 +304,7 @@ class Journal:
         raise InternalError(f"no segment holds entry {index}")
 
     def statistics(self) -> JournalStatistics:
-        return JournalStatistics(
-            sum(segment.end for segment in self._segments), len(self._segments), self._cache_bytes
-        )  # fmt: skip
+        return JournalStatistics(sum(segment.end for segment in self._segments), len(self._segments), self._cache_bytes)
 
     # ---- changes, which stay in memory until a sync ------------------------------------------------
 

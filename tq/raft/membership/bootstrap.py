@@ -159,11 +159,17 @@ class IdentityRecord:
         # backup. Only those formats end with the log index at which it entered the cluster (`admitted`).
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
         return IdentityRecord(
-            node_id, incarnation, cluster_id, members, bool(formed), is_joiner=format_ == FORMAT_JOINED,
-            admitted_index=admitted[0] if admitted else 0, is_restored=format_ == FORMAT_RESTORED,
+            node_id,
+            incarnation,
+            cluster_id,
+            members,
+            bool(formed),
+            is_joiner=format_ == FORMAT_JOINED,
+            admitted_index=admitted[0] if admitted else 0,
+            is_restored=format_ == FORMAT_RESTORED,
             # One field stores both whether the cluster is formed and whether this node has created its Raft log.
             has_log=formed == FORMED_WITH_LOG,
-        )  # fmt: skip
+        )
 
 
 class Identity:
@@ -193,9 +199,16 @@ class Identity:
     """
 
     def __init__(
-        self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool,
-        may_bootstrap: bool = True, delays_bootstrap: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        disk: Disk,
+        random: Random,
+        *,
+        node_id: str,
+        peers: list[str],
+        has_journal: bool,
+        may_bootstrap: bool = True,
+        delays_bootstrap: bool = False,
+    ) -> None:
         """Load the identity file, or create it in an empty data directory, and check it against the configuration.
 
         A node without peers forms its cluster immediately. Other nodes first exchange the random ids of their data
@@ -272,8 +285,9 @@ class Identity:
             raise ConfigError(describe_wrong_owner(node_id, record.node_id))
         if record.members is not None and not record.is_formed and sorted(record.members) != self._configured_ids:
             raise ConfigError(
-                f"cluster.peers lists {', '.join(self._configured_ids)}, but {', '.join(sorted(record.members))} are about to form "
-                "the cluster. List those nodes, or move their data directories aside to start again"
+                f"cluster.peers lists {', '.join(self._configured_ids)}, "
+                f"but {', '.join(sorted(record.members))} are about to form the cluster. List those nodes, "
+                "or move their data directories aside to start again"
             )
         if record.is_joiner and record.cluster_id is None:
             raise ConfigError(
@@ -284,7 +298,8 @@ class Identity:
             raise ConfigError("cannot start: a restore into the data directory was interrupted. Run `tq restore` again")
         if record.is_restored and len(self._configured_ids) in JOIN_ONLY_SIZES:
             raise ConfigError(
-                f"cluster.peers lists {len(self._configured_ids)} nodes, but a restored cluster must start with 1, 3, 5 or 7. "
+                f"cluster.peers lists {len(self._configured_ids)} nodes, "
+                "but a restored cluster must start with 1, 3, 5 or 7. "
                 "Remove the extra nodes from cluster.peers on every node, and add them later with `tq cluster add`"
             )
 

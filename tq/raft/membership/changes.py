@@ -218,8 +218,8 @@ class Membership:
         initial_index = min(record.index for record in committed.values())
         if committed_record.index > initial_index:
             return (
-                f"{peer} was rebuilt on another data directory (log entry {committed_record.index}), so its previous directory "
-                f"cannot rejoin the cluster. Start {peer} with the rebuilt directory"
+                f"{peer} was rebuilt on another data directory (log entry {committed_record.index}), "
+                f"so its previous directory cannot rejoin the cluster. Start {peer} with the rebuilt directory"
             )
         return describe_replaced_directory(peer)
 
@@ -316,9 +316,15 @@ class Membership:
         return voter_lists.encode(remaining_voters, {**self.records, name: record}, name)
 
     def encode_addition(
-        self, name: str, incarnation: bytes, addresses: tuple[str, ...], other_addresses: Mapping[str, tuple[str, ...]],
-        committed_index: int, *, has_queued_change: bool,
-    ) -> bytes:  # fmt: skip
+        self,
+        name: str,
+        incarnation: bytes,
+        addresses: tuple[str, ...],
+        other_addresses: Mapping[str, tuple[str, ...]],
+        committed_index: int,
+        *,
+        has_queued_change: bool,
+    ) -> bytes:
         """Return the log entry that adds the node ``name`` as a non-voter.
 
         ``incarnation`` is the ID of its data directory. ``other_addresses`` fills in the addresses of members that have
@@ -371,8 +377,8 @@ class Membership:
         # A working voter leaves only after a non-voter has taken its place, so that non-voter must be reachable.
         if removed and (unavailable := find_missing_successors(self.voters, records, is_unavailable=is_unavailable)):
             raise InvalidRequest(
-                f"cannot remove {join_names(removed)} now: {join_names(unavailable)} would have to vote instead, but cannot be reached. "
-                f"Start {join_names(unavailable)}, or add another node first"
+                f"cannot remove {join_names(removed)} now: {join_names(unavailable)} would have to vote instead, "
+                f"but cannot be reached. Start {join_names(unavailable)}, or add another node first"
             )
         return plan_voter_sets(self._node_id, self.voters, records, is_unavailable=is_unavailable)
 

@@ -57,7 +57,8 @@ class OtherClusters:
         except (ValueError, TypeError) as error:
             raise DataDamaged(
                 f"cannot read the file {FILE_NAME} in the data directory: {error}. It holds no tasks, but it records "
-                "that another cluster exists. Make sure that the nodes of that cluster are running, then delete the file"
+                "that another cluster exists. Make sure that the nodes of that cluster are running, "
+                "then delete the file"
             ) from error
 
     def set_known_member(self, known_member: ClusterMember | None) -> None:

@@ -17,11 +17,25 @@ from tq import portability
 
 RESOURCE_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 RESOURCE_RETRY_S: Final = 0.1
-CONNECTION_ERRNOS: Final = frozenset({
-    errno.ECONNABORTED, errno.ECONNRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH,
-    errno.ENOPROTOOPT, errno.ENOSR, errno.EOPNOTSUPP, errno.EPERM, errno.EPROTO, errno.EPROTONOSUPPORT,
-    errno.ESOCKTNOSUPPORT, errno.ETIMEDOUT, *portability.NO_NETWORK_ERRNOS,
-})  # fmt: skip
+CONNECTION_ERRNOS: Final = frozenset(
+    {
+        errno.ECONNABORTED,
+        errno.ECONNRESET,
+        errno.EHOSTDOWN,
+        errno.EHOSTUNREACH,
+        errno.ENETDOWN,
+        errno.ENETUNREACH,
+        errno.ENOPROTOOPT,
+        errno.ENOSR,
+        errno.EOPNOTSUPP,
+        errno.EPERM,
+        errno.EPROTO,
+        errno.EPROTONOSUPPORT,
+        errno.ESOCKTNOSUPPORT,
+        errno.ETIMEDOUT,
+        *portability.NO_NETWORK_ERRNOS,
+    }
+)
 """The errors that affect only one connection. trio's own listener ignores the same ones."""
 
 

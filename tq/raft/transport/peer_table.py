@@ -99,9 +99,19 @@ class PeerTable:
     """
 
     def __init__(
-        self, *, get_ident: Callable[[], Ident], peers: Iterable[str], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
-        on_change: OnChange, on_peer_exit: OnPeerExit, stop: Callable[[str], None], clock: Clock, random: Random,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        get_ident: Callable[[], Ident],
+        peers: Iterable[str],
+        secret: bytes,
+        validate_peer: PeerValidator,
+        on_message: OnMessage,
+        on_change: OnChange,
+        on_peer_exit: OnPeerExit,
+        stop: Callable[[str], None],
+        clock: Clock,
+        random: Random,
+    ) -> None:
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.rejections = RejectedPeers(clock)  # The nodes that this node currently rejects.

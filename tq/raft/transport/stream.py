@@ -164,7 +164,9 @@ TLS_ERROR_MESSAGES = {
     "CERTIFICATE_VERIFY_FAILED": "the peer's certificate is not signed by a CA in this node's tls.ca_file",
     "ALERT_UNKNOWN_CA": "this node's certificate is not signed by a CA in the peer's tls.ca_file",
     "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate or its CA has expired. Issue a new one",
-    "ALERT_UNSUPPORTED_CERTIFICATE": "the peer reports that this node's certificate does not allow both server and client authentication",
+    "ALERT_UNSUPPORTED_CERTIFICATE": (
+        "the peer reports that this node's certificate does not allow both server and client authentication"
+    ),
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "WRONG_VERSION_NUMBER": TLS_MISMATCH,
 }

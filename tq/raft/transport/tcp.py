@@ -97,15 +97,34 @@ class PeerTransport:
     """
 
     def __init__(
-        self, *, get_ident: Callable[[], Ident], peers: Mapping[str, Address], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
-        on_change: OnChange, on_peer_exit: OnPeerExit, on_read: OnRead = lambda: None, clock: Clock, random: Random,
-        server_tls: SSLContext | None = None, client_tls: SSLContext | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        get_ident: Callable[[], Ident],
+        peers: Mapping[str, Address],
+        secret: bytes,
+        validate_peer: PeerValidator,
+        on_message: OnMessage,
+        on_change: OnChange,
+        on_peer_exit: OnPeerExit,
+        on_read: OnRead = lambda: None,
+        clock: Clock,
+        random: Random,
+        server_tls: SSLContext | None = None,
+        client_tls: SSLContext | None = None,
+    ) -> None:
         assert (server_tls is None) == (client_tls is None)
         self.table = PeerTable(
-            get_ident=get_ident, peers=peers, secret=secret, validate_peer=validate_peer, on_message=on_message, on_change=on_change, on_peer_exit=on_peer_exit,
-            stop=lambda peer: self._connect_scopes[peer].cancel(), clock=clock, random=random,
-        )  # fmt: skip
+            get_ident=get_ident,
+            peers=peers,
+            secret=secret,
+            validate_peer=validate_peer,
+            on_message=on_message,
+            on_change=on_change,
+            on_peer_exit=on_peer_exit,
+            stop=lambda peer: self._connect_scopes[peer].cancel(),
+            clock=clock,
+            random=random,
+        )
         self._peers = dict(peers)  # The current address of each peer.
         self._initial_addresses = dict(peers)  # The addresses at startup, which serve as a fallback.
         # Failed connection attempts alternate between a peer's current and initial address, so they are counted.

@@ -97,7 +97,8 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
         yield Violation(
             "count",
             id,
-            f"outcome {report.outcome} with fence {report.fence} was applied, but the attempt history shows {stored_outcome}",
+            f"outcome {report.outcome} with fence {report.fence} was applied, "
+            f"but the attempt history shows {stored_outcome}",
         )
 
 

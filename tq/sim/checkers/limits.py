@@ -28,8 +28,14 @@ from tq.store.txn import ReadTxn
 
 FINAL_EVENTS = (EventKind.COMPLETED, EventKind.CANCELLED, EventKind.DEAD)
 LEASE_END_EVENTS = (
-    *FINAL_EVENTS, EventKind.FAILED, EventKind.TIMED_OUT, EventKind.RELEASED, EventKind.SNOOZED, EventKind.CRASHED, EventKind.WAITING
-)  # fmt: skip
+    *FINAL_EVENTS,
+    EventKind.FAILED,
+    EventKind.TIMED_OUT,
+    EventKind.RELEASED,
+    EventKind.SNOOZED,
+    EventKind.CRASHED,
+    EventKind.WAITING,
+)
 """The events that end a lease."""
 STARTS_KEPT = 100
 Key = tuple[str, str]

@@ -22,8 +22,14 @@ _EVENT_AUTHOR = 0  # Positions in the extra data of a queue's event
 _EVENT_SETTINGS = 1
 ENQUEUE_EVENTS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
 DEQUEUE_EVENTS = (
-    EventKind.STARTED, EventKind.COMPLETED, EventKind.CANCELLED, EventKind.EXPIRED, EventKind.SKIPPED, EventKind.DEAD, EventKind.PURGED,
-)  # fmt: skip
+    EventKind.STARTED,
+    EventKind.COMPLETED,
+    EventKind.CANCELLED,
+    EventKind.EXPIRED,
+    EventKind.SKIPPED,
+    EventKind.DEAD,
+    EventKind.PURGED,
+)
 
 
 class QueueChecker:

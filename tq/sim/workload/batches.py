@@ -65,10 +65,14 @@ class BatchWorker(SessionWorker[Run]):
 
     def __init__(self, workload: Workload, name: str) -> None:
         super().__init__(
-            workload, name, [ITEM_TYPE, HOOK.type], [QUEUE], SLOTS,
+            workload,
+            name,
+            [ITEM_TYPE, HOOK.type],
+            [QUEUE],
+            SLOTS,
             hooks=[[ITEM_TYPE, [QUEUE], list(HOOK_STATES), encode(HOOK)]],
             batches=[[ITEM_TYPE, BATCH_SIZE, BATCH_WAIT_MS, []]],
-        )  # fmt: skip
+        )
 
     def on_grants(self, grants: list[GrantRow]) -> None:
         for _first_fence, batch in itertools.groupby(grants, lambda grant: grant.batch or grant.fence):

@@ -72,10 +72,16 @@ class LimitedSubmitter(Actor):
             ample = (LimitUse("units", tenant if self.chance(30) else None, 1 + below(2)),)
             return Spec(self.random.bytes(16), TYPE, b"", QUEUES[0], 200, timeout_ms=10_000, limits=ample)
         return Spec(
-            self.random.bytes(16), TYPE, b"", QUEUES[below(len(QUEUES))], 100 + 50 * below(2), retry=Retry(3, 100),
-            timeout_ms=2_000 if self.chance(50) or self.workload.is_old_format else None, fair_key=tenant if self.chance(30) else None,
+            self.random.bytes(16),
+            TYPE,
+            b"",
+            QUEUES[below(len(QUEUES))],
+            100 + 50 * below(2),
+            retry=Retry(3, 100),
+            timeout_ms=2_000 if self.chance(50) or self.workload.is_old_format else None,
+            fair_key=tenant if self.chance(30) else None,
             limits=tuple([use for use in uses if self.chance(60)]),
-        )  # fmt: skip
+        )
 
     def _change_limit(self) -> None:
         name, tenant = list(LIMITS)[self.random.below(len(LIMITS))], TENANTS[self.random.below(len(TENANTS))]

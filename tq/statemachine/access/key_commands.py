@@ -43,19 +43,28 @@ def create_key(ctx: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqErro
     except InvalidRequest as error:
         return error
     requested = ApiKey(
-        command.key, command.name, (secret,), tuple(command.permissions), tuple(command.queues), command.expires_in_ms,
-        command.rate, command.by, ctx.time_ms,
-    )  # fmt: skip
+        command.key,
+        command.name,
+        (secret,),
+        tuple(command.permissions),
+        tuple(command.queues),
+        command.expires_in_ms,
+        command.rate,
+        command.by,
+        ctx.time_ms,
+    )
     existing = keyring.keys.get(command.key)
     if existing is not None:
         return _check_repeated_create(existing, requested)
     if command.name in keyring.active:
         return Conflict(
-            f"an API key named {command.name!r} already exists. Choose another name, or revoke it first with `tq keys revoke`"
+            f"an API key named {command.name!r} already exists. Choose another name, "
+            "or revoke it first with `tq keys revoke`"
         )
     if not keyring.ensure_capacity(ctx.txn):
         return Backpressure(
-            f"the cluster has reached its limit of {limits.KEYS_MAX:,} API keys. Revoke unused keys with `tq keys revoke`"
+            f"the cluster has reached its limit of {limits.KEYS_MAX:,} API keys. "
+            "Revoke unused keys with `tq keys revoke`"
         )
     keyring.put(ctx.txn, requested)
     return requested.to_view()
@@ -75,7 +84,8 @@ def _check_repeated_create(existing: ApiKey, requested: ApiKey) -> dict[str, Any
     expected = attrs.evolve(requested, secrets=existing.secrets, by=existing.by, created_ms=existing.created_ms)
     if existing != expected:
         return Conflict(
-            f"API key {existing.id} already exists with different permissions or settings. Revoke it and create a new key"
+            f"API key {existing.id} already exists with different permissions or settings. "
+            "Revoke it and create a new key"
         )
     return existing.to_view()
 

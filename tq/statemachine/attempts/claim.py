@@ -577,8 +577,14 @@ def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
         if (hook := aliases.get(ctx.types.names[task.type])) is not None:
             spec = encode(parse(spec)._replace(type=hook))
     grant = [
-        spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
-    ]  # fmt: skip
+        spec,
+        task.attempt,
+        task.crashes,
+        task.fence,
+        ctx.settings.lease_ms,
+        task.timeout_ms or None,
+        task.deadline_ms or None,
+    ]
     checkpoint_data = checkpoint.load(ctx.txn, task)
     task_inputs = inputs.next_attempt_inputs(ctx.txn, task)
     if task.named is not None and task.named.batch_size:

@@ -40,7 +40,7 @@ class Session:
         "seq",
         "should_drain",
         "types",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,

@@ -103,7 +103,8 @@ def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
         from_wire(item[SUBMIT_ITEM_ERROR])
         if item[SUBMIT_ITEM_ERROR]
         else Conflict(
-            f"cannot create the promise: task {item[SUBMIT_ITEM_ID].hex()} already has its unique key or idempotency key"
+            f"cannot create the promise: task {item[SUBMIT_ITEM_ID].hex()} already has its unique key or "
+            "idempotency key"
         )
     )
 

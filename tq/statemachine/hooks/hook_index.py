@@ -110,9 +110,9 @@ class HookIndex:
             for queue in hook.queues:
                 if self.is_hidden(hook.type, queue, scope):
                     raise PermissionDenied(
-                        f"cannot declare a hook for task type {hook.type!r} in queue {queue!r}: it has a hook that this "
-                        "API key may not see. Use a key that allows that hook's queue, or have an operator run "
-                        "`tq hooks remove`"
+                        f"cannot declare a hook for task type {hook.type!r} in queue {queue!r}: "
+                        "it has a hook that this API key may not see. Use a key that allows that hook's queue, "
+                        "or have an operator run `tq hooks remove`"
                     )
 
     def find_template(self, type_: str, queue: str, state: str) -> bytes | None:
@@ -146,8 +146,15 @@ class HookIndex:
             newest = versions[-1]
             task = parse(newest.template)
             views.append(
-                HookView(type=type_, queue=queue, hook=task.type, hook_queue=task.queue, states=newest.states, workers=newest.sessions)
-            )  # fmt: skip
+                HookView(
+                    type=type_,
+                    queue=queue,
+                    hook=task.type,
+                    hook_queue=task.queue,
+                    states=newest.states,
+                    workers=newest.sessions,
+                )
+            )
         return views
 
 

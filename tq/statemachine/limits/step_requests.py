@@ -107,8 +107,8 @@ def _check_step_uses(ctx: ApplyContext, task: Task, value: list[list[Any]]) -> t
             raise InvalidRequest.of(
                 "limits",
                 use.name,
-                "a step cannot use a concurrency limit that its task holds, because it could wait for that slot forever."
-                " Remove the limit from the step or from the task",
+                "a step cannot use a concurrency limit that its task holds, "
+                "because it could wait for that slot forever. Remove the limit from the step or from the task",
             )
     if ctx.state_format < ACCUMULATED_LIMITS_FORMAT:
         combined = own | {use.name: use for use in uses}

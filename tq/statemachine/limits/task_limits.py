@@ -41,8 +41,9 @@ def check_lanes(ctx: ApplyContext, spec: Spec) -> InvalidRequest | None:
     return InvalidRequest.of(
         "limits",
         [use.name for use in spec.limits],
-        f"pending tasks already have {limits.GATED_LANES_MAX:,} combinations of queue, task type and limit names, which "
-        "is the maximum. Use one limit with keys instead of a name or queue per tenant",
+        f"pending tasks already have {limits.GATED_LANES_MAX:,} combinations of queue, "
+        "task type and limit names, which is the maximum. "
+        "Use one limit with keys instead of a name or queue per tenant",
     )
 
 

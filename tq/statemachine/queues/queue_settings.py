@@ -223,7 +223,7 @@ def _decode(raw: bytes) -> QueueSettings:
     values |= {name: Rate(*values[name]) for name in ("rate", "key_rate") if name in values}
     return QueueSettings(
         pause=None if pause is None else Pause(*pause), retry=None if retry is None else Retry(*retry), **values
-    )  # fmt: skip
+    )
 
 
 def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:

@@ -37,10 +37,20 @@ from tq.store.txn import Pair, ReadTxn, Txn
 LOST: Final = "tq.lost"
 """The task type and queue of a placeholder spec. No worker can run it by mistake."""
 _PAGE_ROWS: Final = 16  # Rows can be large.
-_TASK_TIMERS: Final = frozenset({
-    Timer.DUE, Timer.EXPIRES, Timer.DEADLINE, Timer.TIMEOUT, Timer.GRACE, Timer.RESULT_TTL, Timer.KEPT, Timer.RECOUNT,
-    Timer.UNDO, Timer.WAKE,
-})  # fmt: skip
+_TASK_TIMERS: Final = frozenset(
+    {
+        Timer.DUE,
+        Timer.EXPIRES,
+        Timer.DEADLINE,
+        Timer.TIMEOUT,
+        Timer.GRACE,
+        Timer.RESULT_TTL,
+        Timer.KEPT,
+        Timer.RECOUNT,
+        Timer.UNDO,
+        Timer.WAKE,
+    }
+)
 
 
 def repair(txn: Txn) -> Losses:

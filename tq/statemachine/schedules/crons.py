@@ -240,7 +240,8 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
         schedule_count = _add_to_count(ctx, 0)
         if schedule_count >= limits.CRONS_MAX:
             return Backpressure(
-                f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
+                f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. "
+                "Remove unused schedules with `tq cron remove`"
             )
         now_ms = ctx.time_ms
         # The next run time is not known yet. The leader will search for it, starting from ``next_ms``.

@@ -130,8 +130,8 @@ def _check_task(name: str, value: object) -> None:
     if len(value) > limits.CRON_TASK_BYTES_MAX:
         detail = {"field": name, "value": len(value), "bound": limits.CRON_TASK_BYTES_MAX}
         raise PayloadTooLarge(
-            f"the schedule's task is {len(value):,} bytes, but the limit is {limits.CRON_TASK_BYTES_MAX:,}. Store large "
-            "arguments elsewhere and pass a reference to them",
+            f"the schedule's task is {len(value):,} bytes, but the limit is {limits.CRON_TASK_BYTES_MAX:,}. "
+            "Store large arguments elsewhere and pass a reference to them",
             detail=detail,
         )
     spec = parse_task(value)
@@ -160,6 +160,9 @@ def _check_for(form: Form | None) -> Callable[[str, object], None]:
 
 _DEFAULT_SPEC: Final = Spec(NO_ID, "", b"")
 _CHECKS: Final[dict[str, Callable[[str, object], None]]] = {
-    "expression": _check_string, "task": _check_task, "zone": _check_string, **{field.wire_name: _check_for(field.form) for field in SCHEDULE}
-}  # fmt: skip
+    "expression": _check_string,
+    "task": _check_task,
+    "zone": _check_string,
+    **{field.wire_name: _check_for(field.form) for field in SCHEDULE},
+}
 assert _CHECKS.keys() == {field.name for field in _FIELDS}

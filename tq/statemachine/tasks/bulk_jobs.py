@@ -168,7 +168,7 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
         )
     job = BulkJob(
         command.verb, command.filter, command.limit, command.delay_ms, ctx.time_ms, ctx.index, list(map(int, states))
-    )  # fmt: skip
+    )
     # Only the newer form of the command has the requester's name (``by``), and the time up to which tasks are included
     # (``as_of_ms``).
     if isinstance(command, JobBegin):

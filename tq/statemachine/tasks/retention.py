@@ -59,8 +59,13 @@ HASH_VERSION: Final = 1
 HASH_VERSION_EXTENDED: Final = 2  # For tasks that use options added later.
 _ORIGINAL_FIELDS: Final = slice(3, 17)  # The fields of Spec from queue to result_ttl_ms.
 _INDIVIDUAL_FLAGS: Final = (
-    t.HAS_RESULT_TIMER | t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS | t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
-)  # fmt: skip
+    t.HAS_RESULT_TIMER
+    | t.HAS_CHECKPOINT_OR_STEPS
+    | t.HAS_EXTENDED_OPTIONS
+    | t.HAS_CHILDREN
+    | t.HAS_PARENTS
+    | t.IN_GROUP
+)
 """A task with one of these flags may be needed by others, or has rows that ``_purge_in_bulk`` does not delete."""
 _EDGE_COST_BYTES: Final = 4 * limits.KIB  # What releasing one parent costs against an entry's read budget.
 _PURGED: Final = int(EventKind.PURGED)

@@ -50,7 +50,7 @@ def retry(ctx: ApplyContext, command: Retry) -> object:
     """
     return _run_once(
         ctx, command.operation, Op.RETRY, lambda: [_retry_one(ctx, id, command.delay_ms) for id in command.ids]
-    )  # fmt: skip
+    )
 
 
 def retry_alone(ctx: ApplyContext, command: RetryAlone) -> object:

@@ -43,7 +43,7 @@ from tq.model.task_spec import (
     options_of,
     parse,
     parse_plain,
-)  # fmt: skip
+)
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Submit, SubmitGroups
@@ -80,9 +80,15 @@ from tq.store.txn import ReadTxn
 SubmitItem = Any
 
 _OPTIONS_WITHOUT_FLAG: Final = frozenset(OPAQUE_OPTIONS) | {
-    Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.RATE_KEY, Option.UNIQUE_MS, Option.KEPT_FOR,
-    Option.UNDO_AFTER_MS, Option.LIMITS,
-}  # fmt: skip
+    Option.ORDER_KEY,
+    Option.CONCURRENCY_KEY,
+    Option.FAIR_KEY,
+    Option.RATE_KEY,
+    Option.UNIQUE_MS,
+    Option.KEPT_FOR,
+    Option.UNDO_AFTER_MS,
+    Option.LIMITS,
+}
 """Options that have no effect after submission or that have their own flag."""
 _significant_options: Final = operator.itemgetter(
     *[at for option, at in FIELD_OF.items() if option not in OPAQUE_OPTIONS]
@@ -98,7 +104,7 @@ _SMALL_SPEC_BYTES_MAX: Final = 16 * limits.KIB
 _CREATED: Final = int(EventKind.CREATED)
 _REJECTIONS: Final = frozenset(
     {SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID}
-)  # fmt: skip
+)
 
 
 def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
@@ -741,8 +747,8 @@ def _check_queue_length(ctx: ApplyContext, batch: _AcceptedBatch, queue: str) ->
     if length < max_length or not batch.checks_length:
         return None
     error = QueueFull(
-        f"queue {queue!r} is full ({length} of {max_length} tasks). Submit again when workers have started some of them, "
-        "or raise the queue's `max_length`",
+        f"queue {queue!r} is full ({length} of {max_length} tasks). "
+        "Submit again when workers have started some of them, or raise the queue's `max_length`",
         retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
         detail={"queue": queue, "length": length, "max_length": max_length},
     )
@@ -853,7 +859,7 @@ def _with_queue_defaults(spec: Spec, raw: bytes, settings: QueueSettings) -> Spe
         name: value
         for option, name in _QUEUE_DEFAULT_OPTIONS
         if option not in explicit and (value := getattr(settings, name)) is not None
-    }  # fmt: skip
+    }
     return spec._replace(**fields)
 
 

@@ -158,9 +158,14 @@ class Filter:
         # The oldest format has room for only one state. Several states go into a list among the added fields.
         single_state = states[0] if states is not None and len(states) == 1 else None
         added_fields: list[object] = [
-            states if single_state is None else None, self.id_prefix, self.worker, self.error,
-            self.created_since_ms, self.created_before_ms, self.ended_since_ms,
-        ]  # fmt: skip
+            states if single_state is None else None,
+            self.id_prefix,
+            self.worker,
+            self.error,
+            self.created_since_ms,
+            self.created_before_ms,
+            self.ended_since_ms,
+        ]
         original_fields: list[object] = [single_state, self.queue, self.type, self.tag, self.ended_before_ms]
         if self.payload is not None:
             return [*original_fields, *added_fields, self.place, self.payload]

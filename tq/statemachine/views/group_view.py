@@ -114,7 +114,8 @@ def explain_group(
         return f"cancelled: {members['completed']:,} {of_total} completed", facts
     if record.reason == Reason.ABANDONED:
         return (
-            "dead: the group was left open for too long without new members; retry it to finish with the members it has",
+            "dead: the group was left open for too long without new members; "
+            "retry it to finish with the members it has",
             facts,
         )
     if failed or record.state is State.DEAD:
@@ -135,7 +136,8 @@ def explain_group(
     # All members have finished, but the group is still open for more. It fails when its timer fires.
     left_ms = facts["given_up_in_ms"] = max(0, record.timer_ms - now_ms)
     return (
-        f"{progress}; the group is still open, and fails in {left_ms // 1000} s unless it is closed or gets new members",
+        f"{progress}; the group is still open, and fails in {left_ms // 1000} s unless it is closed or "
+        "gets new members",
         facts,
     )
 

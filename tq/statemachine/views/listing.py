@@ -157,8 +157,17 @@ def list_visible_tasks(
     while True:
         remaining = limit - len(tasks)
         more, cursor, is_hidden, interrupted = _read_page(
-            txn(), fields, remaining, cursor, scope, oldest_first, payload_bytes, page_bytes, can_interrupt=True, resume=interrupted
-        )  # fmt: skip
+            txn(),
+            fields,
+            remaining,
+            cursor,
+            scope,
+            oldest_first,
+            payload_bytes,
+            page_bytes,
+            can_interrupt=True,
+            resume=interrupted,
+        )
         tasks += more
         if not is_hidden and interrupted is None:
             return tasks, cursor

@@ -310,8 +310,8 @@ class GroupSubmission:
             if existing is None or _cannot_wait_for_group(task):
                 return None
             raise Conflict(
-                f"group member {submitted_id.hex()} duplicates an existing task that has dependencies. Such a task can join "
-                "only a new group"
+                f"group member {submitted_id.hex()} duplicates an existing task that has dependencies. "
+                "Such a task can join only a new group"
             )
         if nested_group is not None:
             raise Conflict(
@@ -386,8 +386,8 @@ class GroupSubmission:
         risky_dependency = self._find_risky_dependency(existing.id, new)
         if risky_dependency is not None:
             raise InvalidRequest(
-                f"cannot add a member to group {id}: it depends on {risky_dependency.hex()}, which may be waiting for the group. "
-                "That could cause a deadlock",
+                f"cannot add a member to group {id}: it depends on {risky_dependency.hex()}, "
+                "which may be waiting for the group. That could cause a deadlock",
                 detail={"field": "depends_on"},
             )
 
@@ -405,8 +405,9 @@ class GroupSubmission:
             holder = detector.find_holder(self._ctx.queues.numbers.get(spec.queue), spec.order_key)
             if holder is not None:
                 raise InvalidRequest(
-                    f"cannot add a member with order key {spec.order_key!r} to group {id.hex()}: task {holder.hex()} holds "
-                    "that key until the group finishes, which would cause a deadlock. Remove the member's `order_key`"
+                    f"cannot add a member with order key {spec.order_key!r} to group {id.hex()}: "
+                    f"task {holder.hex()} holds that key until the group finishes, which would cause a deadlock. "
+                    "Remove the member's `order_key`"
                 )
 
     def _group_of(self, id: bytes) -> bytes | None:

@@ -163,8 +163,11 @@ class FeedRegistry:
 def encode_event(event: TaskEvent) -> bytes:
     """Encode a server-sent event. A client returns its ``id`` as ``Last-Event-ID`` when it reconnects."""
     return b"id: %d.%d\nevent: %s\ndata: %s\n\n" % (
-        event.index, event.ordinal, event.kind.encode(), dumps(to_json_value(event)),
-    )  # fmt: skip
+        event.index,
+        event.ordinal,
+        event.kind.encode(),
+        dumps(to_json_value(event)),
+    )
 
 
 def encode_error_event(error: TqError) -> bytes:

@@ -247,8 +247,11 @@ class SchemaRegistry:
             "type": "object",
             "description": "The reason why an item in a batch was rejected.",
             "properties": {
-                "code": {"type": "string"}, "message": {"type": "string"}, "retryable": {"type": "boolean"}, "detail": {"type": "object"},
+                "code": {"type": "string"},
+                "message": {"type": "string"},
+                "retryable": {"type": "boolean"},
+                "detail": {"type": "object"},
             },
             "required": ["code", "message", "retryable", "detail"],
-        }  # fmt: skip
+        }
         return {"$ref": "#/components/schemas/Refusal"}

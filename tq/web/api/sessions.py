@@ -133,9 +133,22 @@ async def claim_tasks(
 def _convert_grant(grant: Grant) -> Granted:
     """Convert a task that was leased to a worker into the flat record that the API returns."""
     return Granted(
-        grant.id, grant.type, grant.queue, grant.priority, grant.payload, grant.content_type, grant.headers, grant.tags, grant.attempt,
-        grant.crashes, grant.fence, grant.lease, grant.timeout, grant.deadline, grant.checkpoint,
-    )  # fmt: skip
+        grant.id,
+        grant.type,
+        grant.queue,
+        grant.priority,
+        grant.payload,
+        grant.content_type,
+        grant.headers,
+        grant.tags,
+        grant.attempt,
+        grant.crashes,
+        grant.fence,
+        grant.lease,
+        grant.timeout,
+        grant.deadline,
+        grant.checkpoint,
+    )
 
 
 # ---- outcomes ----------------------------------------------------------------------------------------

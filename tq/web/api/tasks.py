@@ -363,8 +363,11 @@ class RawContent:
 
 
 ERRORS_BY_STATE: Final[dict[str, type[TqError]]] = {
-    "dead": TaskFailed, "cancelled": TaskCancelled, "expired": TaskExpired, "skipped": TaskSkipped,
-}  # fmt: skip
+    "dead": TaskFailed,
+    "cancelled": TaskCancelled,
+    "expired": TaskExpired,
+    "skipped": TaskSkipped,
+}
 
 
 @endpoint("GET", "/tasks/{id}/result", Permission.SUBMIT | Permission.READ, "tq status {id}")

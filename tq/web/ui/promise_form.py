@@ -61,9 +61,12 @@ class Field:
 
 _PYTHON_TYPES: Final[dict[str, tuple[type, ...]]] = {"yes_no": (bool,), "integer": (int,), "number": (int, float)}
 _CONSTRAINTS: Final = {
-    "yes_no": "must be true or false", "choice": "must be one of the listed options", "integer": "must be an integer",
-    "number": "must be a number", "json": "must be valid JSON",
-}  # fmt: skip
+    "yes_no": "must be true or false",
+    "choice": "must be one of the listed options",
+    "integer": "must be an integer",
+    "number": "must be a number",
+    "json": "must be valid JSON",
+}
 
 
 @attrs.frozen

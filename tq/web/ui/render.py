@@ -309,13 +309,30 @@ def encode_chart_points(points: Sequence[Point]) -> str:
 
 
 AUDIT_ACTIONS: Final = {
-    "queue.set": "configured queue", "cron.set": "saved schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
-    "cron.run": "ran schedule", "key.create": "created API key", "key.revoke": "revoked API key", "key.rotate": "rotated API key", "tasks.cancel": "cancelled tasks",
-    "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
-    "cluster.replace": "replaced node", "tasks.resolve": "resolved paused tasks", "tasks.signal": "sent signal",
-    "limit.set": "overrode limit", "limit.unset": "unset limit", "limit.pause": "paused limit", "limit.resume": "resumed limit",
+    "queue.set": "configured queue",
+    "cron.set": "saved schedule",
+    "cron.pause": "paused schedule",
+    "cron.resume": "resumed schedule",
+    "cron.remove": "removed schedule",
+    "cron.run": "ran schedule",
+    "key.create": "created API key",
+    "key.revoke": "revoked API key",
+    "key.rotate": "rotated API key",
+    "tasks.cancel": "cancelled tasks",
+    "tasks.retry": "retried tasks",
+    "tasks.purge": "deleted tasks",
+    "job.stop": "stopped bulk operation",
+    "worker.drain": "drained worker",
+    "cluster.transfer": "transferred leadership",
+    "cluster.replace": "replaced node",
+    "tasks.resolve": "resolved paused tasks",
+    "tasks.signal": "sent signal",
+    "limit.set": "overrode limit",
+    "limit.unset": "unset limit",
+    "limit.pause": "paused limit",
+    "limit.resume": "resumed limit",
     "hook.remove": "removed hook",
-}  # fmt: skip
+}
 
 
 def describe_audit_action(change: Change) -> str:

@@ -36,9 +36,22 @@ class BatchContext(Context):
         first = items[0].context
         deadlines = [item.context.deadline for item in items]
         super().__init__(
-            first.id_bytes, first.type, first.queue, first.attempt, first.crashes, first.fence, latest(deadlines),
-            first.headers, None, first.channel, first.content_type, None, None, first.max_attempts, first.give_up_on,
-        )  # fmt: skip
+            first.id_bytes,
+            first.type,
+            first.queue,
+            first.attempt,
+            first.crashes,
+            first.fence,
+            latest(deadlines),
+            first.headers,
+            None,
+            first.channel,
+            first.content_type,
+            None,
+            None,
+            first.max_attempts,
+            first.give_up_on,
+        )
         self.items = self.passed = items
         if first.charges is not None and first.charges.grant_field is not None:
             self.charges = AttemptCharges.from_grant(self, first.charges.grant_field)
@@ -67,8 +80,8 @@ class BatchContext(Context):
     def reject(self, action: str) -> NoReturn:
         """Raise ``InvalidState`` for an action that would store something for only the first item."""
         raise InvalidState(
-            f"cannot {action} in the batch task {self.type}, because it runs several tasks, and a retry can have other ones. Move that work to "
-            "an `@app.durable_task` that submits the items."
+            f"cannot {action} in the batch task {self.type}, because it runs several tasks, "
+            "and a retry can have other ones. Move that work to an `@app.durable_task` that submits the items."
         )
 
 

@@ -139,7 +139,8 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
 
         def post(function: Callable[[], object]) -> None:
             if threading.get_ident() == thread_id:
-                function()  # Already on the loop. Going through its wakeup pipe would cost as much as all the other work.
+                # Already on the loop. Going through its wakeup pipe would cost as much as all the other work.
+                function()
             else:
                 token.run_sync_soon(function)
 

@@ -22,7 +22,9 @@ CLEANUP_HINTS: Final = {
         "`@app.durable_task(wait_for_cleanup=True)`, or with `wait_for_cleanup=False` to accept that risk"
     ),
     OLD_CLUSTER_EVENT: "the task can finish before its cleanup. `tq cluster-status` shows the outdated nodes",
-    OLD_HISTORY_EVENT: "the task can finish before its cleanup. The option applies to new tasks and after continue-as-new",
+    OLD_HISTORY_EVENT: (
+        "the task can finish before its cleanup. The option applies to new tasks and after continue-as-new"
+    ),
     UNDO_AFTER_EVENT: "its compensations start without a delay. Remove `undo_after` from the submission",
 }
 

@@ -409,10 +409,23 @@ class AttemptTracker:
             deadline = (grant.deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
         inputs = None if grant.inputs is None else Inputs(grant.inputs)
         context = Context(
-            spec.id, spec.type, spec.queue, grant.attempt, grant.crashes, fence, deadline, dict(spec.headers),
-            grant.checkpoint, self._channel, spec.content_type, inputs,
-            spec.order_key, spec.retry.attempts_max, handler.give_up_on, grant.step_log,
-        )  # fmt: skip
+            spec.id,
+            spec.type,
+            spec.queue,
+            grant.attempt,
+            grant.crashes,
+            fence,
+            deadline,
+            dict(spec.headers),
+            grant.checkpoint,
+            self._channel,
+            spec.content_type,
+            inputs,
+            spec.order_key,
+            spec.retry.attempts_max,
+            handler.give_up_on,
+            grant.step_log,
+        )
         context._concurrency_key, context._watched = spec.concurrency_key, grant.watched
         if spec.type in self.missing_options.by_type and (keys := self.missing_options.check(spec)):
             context.charges = AttemptCharges.from_grant(context, [*(grant.limits or GrantedLimits().to_wire()), *keys])

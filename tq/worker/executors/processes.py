@@ -681,13 +681,27 @@ def _pack_run_frame(attempt: RunningAttempt, kind: int = pipe_protocol.RUN) -> b
     context = attempt.context
     return b"".join([_pack_run_frame(item, pipe_protocol.ITEM) for item in attempt.items]) + pipe_protocol.pack(
         [
-            kind, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
-            context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
-            None if context.step_log is None else _pack_history(context.step_log), None if context.charges is None else context.charges.grant_field,
+            kind,
+            context.id_bytes,
+            context.type,
+            context.queue,
+            context.attempt,
+            context.crashes,
+            context.fence,
+            context.deadline,
+            context.headers,
+            attempt.payload,
+            context.checkpoint_data,
+            context.content_type,
+            None if context.inputs is None else context.inputs.fields,
+            context.order_key,
+            context.max_attempts,
+            None if context.step_log is None else _pack_history(context.step_log),
+            None if context.charges is None else context.charges.grant_field,
             context.channel is None or context.channel.supports_steps,
             context.channel is None or context.channel.supports_values,
         ]
-    )  # fmt: skip
+    )
 
 
 def _pack_history(log: StepLog) -> list[Any] | None:

@@ -229,6 +229,7 @@ def format_stacks(thread_ids: Iterable[int]) -> str:
     frames = thread_frames()
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     return "\n".join(
-        f"Thread {names.get(id, id)} (most recent call last):\n{''.join(traceback.format_stack(frames[id], FRAMES_MAX))}"
+        f"Thread {names.get(id, id)} (most recent call last):\n"
+        f"{''.join(traceback.format_stack(frames[id], FRAMES_MAX))}"
         for id in [id for id in thread_ids if id in frames][:STACKS_MAX]
     ).rstrip()

@@ -74,7 +74,8 @@ class ShutdownSignals:
             if self._terminated_ms is None:
                 self._terminated_ms = now_ms
             elif now_ms - self._terminated_ms < FORWARDING_MS_MAX:
-                return  # A supervisor has signalled every process, and a launcher such as `uv run` has forwarded its copy.
+                # A supervisor has signalled every process, and a launcher such as `uv run` has forwarded its copy.
+                return
         self._count += 1
         if self._count == 1:
             self._drain()

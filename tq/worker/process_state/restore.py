@@ -36,9 +36,19 @@ from tq.worker.process_state.rlimits import ChildLimits, SavedLimits
 
 FD_MAX: Final = 4_096
 RESTORED_SIGNALS: Final = (
-    signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2,
-    signal.SIGQUIT, signal.SIGVTALRM, signal.SIGPROF, signal.SIGXCPU,
-)  # fmt: skip
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGCHLD,
+    signal.SIGALRM,
+    signal.SIGPIPE,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGQUIT,
+    signal.SIGVTALRM,
+    signal.SIGPROF,
+    signal.SIGXCPU,
+)
 """The signals that programs commonly handle. Checking all signals would cost a microsecond or two each."""
 CPU_TIMERS: Final = (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 STREAMS: Final = ("stdin", "stdout", "stderr")

@@ -16,10 +16,16 @@ from tq.worker.process_state.green_threads import describe_green_patches
 RLIMITS: Final = {
     name: getattr(resource, name)
     for name in (
-        "RLIMIT_AS", "RLIMIT_CPU", "RLIMIT_DATA", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC", "RLIMIT_STACK",
+        "RLIMIT_AS",
+        "RLIMIT_CPU",
+        "RLIMIT_DATA",
+        "RLIMIT_FSIZE",
+        "RLIMIT_NOFILE",
+        "RLIMIT_NPROC",
+        "RLIMIT_STACK",
     )
     if hasattr(resource, name)
-}  # fmt: skip
+}
 
 
 class SavedLimits:

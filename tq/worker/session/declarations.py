@@ -92,12 +92,17 @@ class Declarations:
         self._sent_limits = self._new_limits[:1]  # One at a time, so that a rejection affects no other limit.
         batch_sizes = {handler.type: handler.batch.size if handler.batch else 1 for handler in self._handlers}
         return m.RegisterWorker(
-            rid, session, settings.name, types[: limits.SESSION_TYPES_MAX], queues, settings.info,
+            rid,
+            session,
+            settings.name,
+            types[: limits.SESSION_TYPES_MAX],
+            queues,
+            settings.info,
             limits=[limit.to_wire() for limit in (*self._limits, *self._sent_limits)] or None,
             hooks=hooks or None,
             batches=None if lacks(BATCHES_FEATURE) else self._batches or None,
             manifest=manifest.to_wire(batch_sizes) if self._has_sent_manifest else None,
-        )  # fmt: skip
+        )
 
     def on_accepted(self) -> None:
         self._limits += self._sent_limits
