@@ -349,6 +349,19 @@ def test_replacement_class_is_hidden_from_registries(metaclass, is_generated) ->
     assert (str(error), registered) == ("message", [])
 
 
+def test_error_keeps_its_class_if_both_an_attribute_and_its_message_are_replaced() -> None:
+    class DriverError(ConnectionLostError):
+        @property
+        def host(self):
+            return self.connection.host
+
+    original = DriverError(connection=SimpleNamespace(host="db"))
+    vars(original)["host"] = "db"
+    error = round_trip(original)
+    assert isinstance(error, DriverError)
+    assert (error.host, str(error)) == ("db", "message")
+
+
 def test_new_instance_of_a_replacement_class_has_its_own_message() -> None:
     cls = type(round_trip(ConnectionLostError(connection=SimpleNamespace(host="db"))))
     assert str(cls(connection=SimpleNamespace(host="cache"))) == "lost cache"

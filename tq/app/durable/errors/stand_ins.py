@@ -183,7 +183,9 @@ def _create_class(module: str, qualname: str, bases: tuple[type, ...], members: 
         metaclass = type(
             "StandInType", (metaclass,), {"__new__": standard.__new__, "__init__": type.__init__, **methods}
         )
-    created: type = metaclass(name, (ErrorStandIn, *bases), members)
+    if not issubclass(bases[0], ErrorStandIn):  # A stand-in can be replaced in its turn.
+        bases = (ErrorStandIn, *bases)
+    created: type = metaclass(name, bases, members)
     return created
 
 
