@@ -101,7 +101,7 @@ class JsonCodec:
             you send models: generated values then arrive unchanged, and other unset fields stay unset. By default,
             neither is guaranteed, and tq logs one warning for each affected model. False only silences that warning.
         tag_unions: Whether to write which member of a union a value is, so that it keeps its class or is rejected if a
-            deploy changes the union. A model's ``Literal`` fields with one value then always arrive as set. By default,
+            deploy changes the union. A model's ``Literal`` fields with one value then arrive as set. By default,
             tq logs a warning if two classes of a union accept the same JSON. False only silences that warning.
 
     Raises:

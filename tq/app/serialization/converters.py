@@ -458,7 +458,7 @@ class MappingConverter(Converter):
         self._key = key
         self._plain_keys = key.passthrough_types & _ONLY_STR
         self._item = item
-        self.has_user_class = item.has_user_class
+        self.has_user_class = key.has_user_class or item.has_user_class
 
     def to_json(self, value: Any) -> Any:
         """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""

@@ -40,12 +40,20 @@ class PydanticConverter(ClassConverter):
     def round_trip(self, value: Any) -> tuple[Any, Any, None]:
         if value.__class__ is not self.cls:
             check_instance(value, self.cls, self.name)
-        store_defaults, tag_unions = self._options
+        if self._tag_unions:
+            try:
+                return self._write(value, with_tags=True)
+            except ConversionError:  # Pydantic cannot read every `Literal` from JSON, such as that of a plain enum.
+                pass
+        return self._write(value, with_tags=False)
+
+    def _write(self, value: Any, *, with_tags: bool) -> tuple[Any, Any, None]:
+        store_defaults = self._options.store_defaults
         if store_defaults:
             dump = partial(self._dump, value, exclude_unset_choices=(True,))
-            data, restored, _ = dump_with_defaults(value, dump, with_tags=self._tag_unions)
+            data, restored, _ = dump_with_defaults(value, dump, with_tags=with_tags)
             return data, restored, None
-        if tag_unions:
+        if with_tags:
             value = mark_tags(value)
         data, restored, has_only_set_fields = self._dump(value, value, (True, False))
         if store_defaults is None:

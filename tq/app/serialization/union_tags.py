@@ -11,6 +11,7 @@ Untagged data is always read as it is without the option, so that stored values 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, Final
@@ -21,6 +22,7 @@ from tq.app.serialization.unions import UnionConverter
 from tq.util.warn_once import OnceLogger
 
 _AMBIGUOUS_UNIONS: Final = OnceLogger()
+_ADDRESS: Final = re.compile("0x[0-9a-fA-F]+>")  # As in the `repr` of a validator's function.
 
 
 class TaggingUnionConverter(UnionConverter):
@@ -64,13 +66,17 @@ class TaggingUnionConverter(UnionConverter):
 
     @cached_property
     def _confusable(self) -> set[str]:
-        """The members that share their family with another member, if a user's class is involved."""
+        """The members that share their family with another member, if a user's class is involved.
+
+        A name with a memory address is left out, because no other process could read it as a tag.
+        """
         members = {name: _resolve(each) for name, each in self._members.items()}
         return {
             name
             for name, member in members.items()
             for other_name, other in members.items()
             if name != other_name
+            and not _ADDRESS.search(name)
             and member.family is not None
             and member.family is other.family
             and (member.has_user_class or other.has_user_class)

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import attrs
 import pytest
-from pydantic import AfterValidator, Field, create_model
+from pydantic import AfterValidator, ConfigDict, Field, create_model
 
 from tq import App, Conflict, InvalidRequest, JsonCodec, Retry, group, sleep, step
 from tq.errors import ConfigError
@@ -133,6 +133,26 @@ DEPLOYS = {
 @pytest.mark.parametrize(("value", "written", "read"), DEPLOYS.values(), ids=DEPLOYS)
 def test_other_kinds_of_member_survive_a_deploy(value, written, read):
     assert transfer(value, written, read) == value
+
+
+def test_tag_never_has_a_memory_address_that_only_the_writer_knows():
+    written, read = (list[checked(Created)] | list[Deleted] for _ in range(2))
+    assert transfer([Created(form=7)], written, read) == [Created(form=7)]
+
+
+def unreadable_literal(name, base=enum.Enum, **config):
+    """Return a model whose ``Literal`` field does not read back unchanged from JSON."""
+    kind = base(f"{name}Kind", [name])[name]
+    return create_model(name, __config__=ConfigDict(**config), kind=(Literal[kind], kind), counts=(dict[str, int], {}))
+
+
+@pytest.mark.parametrize("store_defaults", [False, True])
+@pytest.mark.parametrize("options", [{}, {"base": enum.StrEnum, "use_enum_values": True}], ids=["enum", "its value"])
+def test_literal_that_does_not_read_back_is_left_out(options, store_defaults):
+    created, deleted = (unreadable_literal(name, **options) for name in ("Created", "Deleted"))
+    codec = JsonCodec(store_defaults=store_defaults, tag_unions=True)
+    assert transfer(created(), created, created, writer=codec) == created()
+    assert transfer(created(), created | deleted, deleted | created, writer=codec) == created()
 
 
 def test_recursive_class_is_tagged_at_every_level():
@@ -332,6 +352,36 @@ def test_idempotency_key_matches_only_the_same_member(make_codec, style, before,
             assert repeat.submit(cls(form=7)).outcome == "duplicate"
             with pytest.raises(Conflict):
                 repeat.submit(other(form=7))
+
+
+def test_idempotency_key_matches_a_model_whose_literal_does_not_read_back():
+    cls = unreadable_literal("Created")
+    shop = Shop(JsonCodec(), cls, None)
+    with memory_broker() as broker:
+        broker.use(shop.app)
+        keyed = shop.child.options(idempotency_key="key")
+        keyed.submit(cls(counts={"a": 1, "b": 2}))
+        assert keyed.submit(cls(counts={"b": 2, "a": 1})).outcome == "duplicate"
+        with pytest.raises(Conflict):
+            keyed.submit(cls(counts={"a": 1}))
+
+
+def test_child_id_does_not_depend_on_the_tags_of_dict_keys():
+    def find_child_id(tag_unions):
+        app = App(codec=JsonCodec(tag_unions=tag_unions))
+
+        @app.task(name="count")
+        def count(totals: dict[Colour | Mood, int]) -> None: ...
+
+        @app.durable_task(name="parent")
+        def parent() -> str:
+            return str(count.submit({Colour.BLUE: 1}).id)
+
+        with memory_broker() as broker:
+            broker.run(app)
+            return parent.options(id=str(UUID(int=1))).submit().result(60)
+
+    assert find_child_id(True) == find_child_id(False)
 
 
 @pytest.mark.parametrize(("edition", "tag_unions"), [(None, None), (2027, True)])
