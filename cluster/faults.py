@@ -64,10 +64,11 @@ FAULTS: Mapping[str, Callable[[Cluster, Node], str]] = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m cluster.faults", formatter_class=argparse.RawDescriptionHelpFormatter,
+        prog="python -m cluster.faults",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
         description="Inject a fault into a node of the cluster that `make cluster` started.",
         epilog="\n".join(f"{name:<7} {fault.__doc__}" for name, fault in FAULTS.items()),
-    )  # fmt: skip
+    )
     parser.add_argument("fault", choices=list(FAULTS))
     parser.add_argument("node", help="a node id such as n1, or `leader` for the current leader")
     parser.add_argument("--file", type=Path, default=spec.DEFAULT_FILE, help="cluster definition (default: three.toml)")

@@ -11,12 +11,22 @@ def declared_options(app, name, form):
     """Return a value for each option. Every key is the type's name, which is also the argument of its one call."""
     is_fixed = form == "fixed"
     return {
-        "queue": "billing", "priority": 7, "retry": Retry(max_attempts=2), "timeout": 200, "deadline": 900,
-        "expires_in": 800, "result_ttl": 700, "undo_after": 600, "delay": 0.01, "headers": {"team": "billing"},
-        "concurrency": 3, "rate": "9/s", "limits": [app.limit("api", rate="1000/s")],
+        "queue": "billing",
+        "priority": 7,
+        "retry": Retry(max_attempts=2),
+        "timeout": 200,
+        "deadline": 900,
+        "expires_in": 800,
+        "result_ttl": 700,
+        "undo_after": 600,
+        "delay": 0.01,
+        "headers": {"team": "billing"},
+        "concurrency": 3,
+        "rate": "9/s",
+        "limits": [app.limit("api", rate="1000/s")],
         "tags": [name] if is_fixed else lambda tenant: [tenant],
         **dict.fromkeys(KEYS, name if is_fixed else lambda tenant: tenant),
-    }  # fmt: skip
+    }
 
 
 def bill(tenant: str) -> None: ...

@@ -40,15 +40,24 @@ def find_missing(txn, id, name):
     id = UUID(id).bytes
     spec, named = parse(txn.get(Table.SPECS, id)), unpack(id, txn.get(Table.TASKS, id)).named
     applies = {
-        "queue": spec.queue == "billing", "priority": spec.priority == 7, "retry": spec.retry.attempts_max == 2,
-        "timeout": spec.timeout_ms == 200_000, "deadline": spec.deadline_ms == 900_000,
-        "expires_in": spec.expires_in_ms == 800_000, "result_ttl": spec.result_ttl_ms == 700_000,
-        "undo_after": spec.undo_after_ms == 600_000, "delay": spec.delay_ms == 10, "tags": spec.tags == (name,),
-        "headers": ("team", "billing") in spec.headers, "unique": name in (spec.unique or ()),
-        "order_key": spec.order_key == name, "fair_key": spec.fair_key == name,
-        "concurrency_key": spec.concurrency_key == (name, 3), "rate_key": spec.rate_key == (name, "9/s"),
+        "queue": spec.queue == "billing",
+        "priority": spec.priority == 7,
+        "retry": spec.retry.attempts_max == 2,
+        "timeout": spec.timeout_ms == 200_000,
+        "deadline": spec.deadline_ms == 900_000,
+        "expires_in": spec.expires_in_ms == 800_000,
+        "result_ttl": spec.result_ttl_ms == 700_000,
+        "undo_after": spec.undo_after_ms == 600_000,
+        "delay": spec.delay_ms == 10,
+        "tags": spec.tags == (name,),
+        "headers": ("team", "billing") in spec.headers,
+        "unique": name in (spec.unique or ()),
+        "order_key": spec.order_key == name,
+        "fair_key": spec.fair_key == name,
+        "concurrency_key": spec.concurrency_key == (name, 3),
+        "rate_key": spec.rate_key == (name, "9/s"),
         "limits": named is not None and named.own == (("api", None, 1),),
-    }  # fmt: skip
+    }
     return {option for option in OPTIONS if not applies[option]}
 
 

@@ -154,8 +154,12 @@ BOTH = "client broker"
 LATE = Debounce("k", seconds=DAY)
 CASES = {
     "expiry before the delay": Case(plain(delay=DAY, expires_in=5), "expired", "before it was due", "never due", BOTH),
-    "deadline before the delay": Case(plain(delay=DAY, deadline=5), "dead", "before it was due", "never due, dead", BOTH),
-    "expiry before the debounce": Case(plain(unique=LATE, expires_in=60), "scheduled", "`expires_in`", "never due", BOTH),
+    "deadline before the delay": Case(
+        plain(delay=DAY, deadline=5), "dead", "before it was due", "never due, dead", BOTH
+    ),
+    "expiry before the debounce": Case(
+        plain(unique=LATE, expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
+    ),
     "deadline before the debounce": Case(plain(unique=LATE, deadline=60), "scheduled", "`deadline`", "never due", BOTH),
     "expiry before not_before": Case(
         lambda b: submit(b, not_before=tomorrow(b), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
@@ -163,24 +167,52 @@ CASES = {
     "deadline before not_before": Case(
         lambda b: submit(b, not_before=tomorrow(b), deadline=60), "scheduled", "`deadline`", "never due", BOTH
     ),
-    "a timedelta and seconds": Case(plain(delay=timedelta(days=1), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH),
-    "correct timedelta": Case(lambda b: submit(b, not_before=tomorrow(b), deadline=timedelta(days=2)), "scheduled", "delayed"),
-    "the queue's expiry": Case(after(queue(expires_in=60), delay=DAY), "scheduled", "`expires_in`", "never due", "broker"),
+    "a timedelta and seconds": Case(
+        plain(delay=timedelta(days=1), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
+    ),
+    "correct timedelta": Case(
+        lambda b: submit(b, not_before=tomorrow(b), deadline=timedelta(days=2)), "scheduled", "delayed"
+    ),
+    "the queue's expiry": Case(
+        after(queue(expires_in=60), delay=DAY), "scheduled", "`expires_in`", "never due", "broker"
+    ),
     "expiry after a dependency": Case(
-        lambda b: child_of(plain(), not_before=tomorrow(b), expires_in=60)(b), "scheduled", "`expires_in`", "never due", "broker"
+        lambda b: child_of(plain(), not_before=tomorrow(b), expires_in=60)(b),
+        "scheduled",
+        "`expires_in`",
+        "never due",
+        "broker",
     ),
     "expiry in the queue": Case(after(pause, expires_in=5), "expired", "no worker started", "expired"),
     "deadline in the queue": Case(after(pause, deadline=5), "dead", "before it started", "dead"),
-    "same idempotency key": Case(after(plain(idempotency_key="k"), idempotency_key="k"), "completed", "completed", outcome="duplicate"),
-    "same unique key": Case(after(plain(unique="k", delay=DAY), unique="k"), "scheduled", "delayed", outcome="duplicate"),
+    "same idempotency key": Case(
+        after(plain(idempotency_key="k"), idempotency_key="k"), "completed", "completed", outcome="duplicate"
+    ),
+    "same unique key": Case(
+        after(plain(unique="k", delay=DAY), unique="k"), "scheduled", "delayed", outcome="duplicate"
+    ),
     "another type's key": Case(
-        after(plain("ship", unique="k", delay=DAY), unique="k"), "scheduled", "delayed", "key collision", "broker", "duplicate"
+        after(plain("ship", unique="k", delay=DAY), unique="k"),
+        "scheduled",
+        "delayed",
+        "key collision",
+        "broker",
+        "duplicate",
     ),
     "another type's timed key": Case(
-        after(plain("ship", unique=Unique("k", seconds=60)), unique="k"), "completed", "completed", "key collision", "broker", "duplicate"
+        after(plain("ship", unique=Unique("k", seconds=60)), unique="k"),
+        "completed",
+        "completed",
+        "key collision",
+        "broker",
+        "duplicate",
     ),
-    "another type's key in a batch": Case(collide_in_batch, "scheduled", "delayed", "key collision", "broker", "duplicate"),
-    "a retry shares the key": Case(followed_by(retry_beside_successor, unique="k", delay=DAY), "scheduled", "same unique key", "shared key"),
+    "another type's key in a batch": Case(
+        collide_in_batch, "scheduled", "delayed", "key collision", "broker", "duplicate"
+    ),
+    "a retry shares the key": Case(
+        followed_by(retry_beside_successor, unique="k", delay=DAY), "scheduled", "same unique key", "shared key"
+    ),
     "replaced": Case(followed_by(lambda b, _id: submit(b, unique=LATE), unique=LATE), "cancelled", "replaced"),
     "cancelled": Case(followed_by(lambda b, id: b.client.cancel(id), delay=DAY), "cancelled", "before it started"),
     "failed dependency": Case(child_of(plain("broken")), "skipped", "is dead", "dead"),
@@ -192,7 +224,9 @@ CASES = {
     "unknown type": Case(plain("old"), "pending", "no connected worker", "no worker!"),
     "delayed, unknown type": Case(plain("old", delay=DAY), "scheduled", "no connected worker", "unserved task"),
     "delayed, unknown queue": Case(plain(queue="old", delay=DAY), "scheduled", "no connected worker", "unserved task"),
-    "dependent, unknown type": Case(child_of(plain(delay=DAY), "old"), "waiting", "no connected worker", "unserved task"),
+    "dependent, unknown type": Case(
+        child_of(plain(delay=DAY), "old"), "waiting", "no connected worker", "unserved task"
+    ),
     "suspended, unknown type": Case(sleep_and_remove, "waiting", "no connected worker", "unserved task"),
     "wrong argument name": Case(plain(payload=b'{"bookingId": 1}'), "scheduled", "bookingId", "bad arguments"),
     "wrong argument type": Case(plain(payload=b'{"booking": "1"}'), "scheduled", "booking", "bad arguments"),
@@ -201,7 +235,7 @@ CASES = {
     "correct overdue reminder": Case(lambda b: submit(b, not_before=1, expires_in=5), "completed", "completed"),
     "correct snooze": Case(plain("patient"), "scheduled", "snoozed"),
     "correct expiry of a promise": Case(plain("approval", promise=True, expires_in=5), "expired", "`expires_in`"),
-}  # fmt: skip
+}
 
 
 def list_warners(caplog, broker_lines):

@@ -39,7 +39,8 @@ async def main():
     async with app:
         await work.asubmit(2)
 
-for submit in (lambda: work.submit(2), lambda: group(work.task(n) for n in range(2)).submit(), lambda: asyncio.run(main())):
+for submit in (lambda: work.submit(2), lambda: group(work.task(n) for n in range(2)).submit(), \
+lambda: asyncio.run(main())):
     try:
         submit()
     except BrokerUnavailable:

@@ -118,7 +118,6 @@ def in_group(response: Any) -> Exception:
 
 
 LOST = ConnectionLostError(connection=SimpleNamespace(host="db"))
-# fmt: off
 KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
     "tuple": (KeyError(("a", datetime.date(2026, 1, 1))), lambda e: e.args),
     "naive datetime": (ServiceError(params=[datetime.datetime(2026, 1, 1)]), lambda e: e.params),
@@ -131,7 +130,10 @@ KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
     "deep groups": (nested_groups(12), repr),
     "errno": (FileNotFoundError(2, "missing", Path("a"), None, "b"), lambda e: (e.args, e.errno, e.filename2)),
     "OSError without errno": (smtplib.SMTPSenderRefused(550, b"no", "a@example.org"), lambda e: (e.args, e.errno)),
-    "OSError around an error": (ConnectionError("upload failed", TimeoutError("slow")), lambda e: (e.errno, repr(e.strerror))),
+    "OSError around an error": (
+        ConnectionError("upload failed", TimeoutError("slow")),
+        lambda e: (e.errno, repr(e.strerror)),
+    ),
     "OSError with an enum": (OSError(HTTPStatus.NOT_FOUND, "gone"), lambda e: (e.errno, e.strerror)),
     "OSError with a body": (OSError(404, {"error": ["gone"]}), lambda e: (e.errno, e.strerror)),
     "OSError with bytes": (OSError(1.5, b"no"), lambda e: (e.errno, e.strerror)),
@@ -146,17 +148,35 @@ KEPT: dict[str, tuple[Exception, Callable[[Any], object]]] = {
     "failed import": (ImportError("missing", name="a", path="b"), lambda e: (e.name, e.path)),
     "response": (ServiceError(response=Reply(409, {"ETag": "a"}, "taken")), lambda e: e.response),
     "nested response": (in_group(Reply(409, {"ETag": "a"}, "taken")), lambda e: e.exceptions[0].response),
-    "nested model response": (in_group(ModelReply(status_code=409, headers={}, body="taken")), lambda e: e.exceptions[0].response),
-    "nested response with a socket": (in_group(Reply(409, {}, SimpleNamespace())), lambda e: e.exceptions[0].response.status_code),
+    "nested model response": (
+        in_group(ModelReply(status_code=409, headers={}, body="taken")),
+        lambda e: e.exceptions[0].response,
+    ),
+    "nested response with a socket": (
+        in_group(Reply(409, {}, SimpleNamespace())),
+        lambda e: e.exceptions[0].response.status_code,
+    ),
     "field in C": (AttributeError("missing", name="colour"), lambda e: e.name),
     "syntax error": (SyntaxError("bad", ("a.py", 1, 2, "x")), lambda e: (e.lineno, e.offset)),
     "message from an object": (LOST, lambda e: {ConnectionLostError: "found"}[type(e)]),
     "nested message from an object": (ValueError(LOST), lambda e: str(e.args[0])),
-    "urllib": (HTTPError("/", 429, "Slow", message_from_string("retry-after: 7"), None), lambda e: e.headers["Retry-After"]),
+    "urllib": (
+        HTTPError("/", 429, "Slow", message_from_string("retry-after: 7"), None),
+        lambda e: e.headers["Retry-After"],
+    ),
     "prose about credentials": (ValueError("card authorization: declined. Unknown cookie: oatmeal"), lambda e: e.args),
-    "word after a header's name": (ValueError("api-key: authentication failed. X-Auth-Token: Unavailable."), lambda e: e.args),
-    "other keys": (ServiceError({"Idempotency-Key": "a", "token": "b", "authorization": {"id": "c"}}), lambda e: e.args),
-    "data named like a header": (ServiceError({"authorization": "iauth_1JVXl82eZvKYlo2C", "cookie": ["Not valid."]}), lambda e: e.args),
+    "word after a header's name": (
+        ValueError("api-key: authentication failed. X-Auth-Token: Unavailable."),
+        lambda e: e.args,
+    ),
+    "other keys": (
+        ServiceError({"Idempotency-Key": "a", "token": "b", "authorization": {"id": "c"}}),
+        lambda e: e.args,
+    ),
+    "data named like a header": (
+        ServiceError({"authorization": "iauth_1JVXl82eZvKYlo2C", "cookie": ["Not valid."]}),
+        lambda e: e.args,
+    ),
     "JSON named like a header": (ServiceError('{"authorization": "declined"}'), lambda e: e.args),
     "container subclass": (ValueError(defaultdict(list, a=[Path("a")])), lambda e: copy.deepcopy(e.args)),
     "named zone": (ValueError([datetime.datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))]), lambda e: e.args),
@@ -179,4 +199,3 @@ VALIDATION_ERRORS = {
     "bytes": raised_by(Order, quantity=b"\xff"),
     "long text": raised_by(pydantic.TypeAdapter(list[int]).validate_python, [(1,)] * 200),
 }
-# fmt: on

@@ -22,12 +22,26 @@ _DEMONSTRATED = (
 )
 """The examples cause these warnings when they show a failure, an empty queue or a submission from the shell."""
 _ENVIRONMENTAL = (
-    "tq is still trying to reach a broker", "Start a worker with `tq worker MODULE`", "and will be retried. `tq status",
-    "cannot reach a peer", "peer rejected", "client rejected", "leader failed to commit", "clock skew", "the open file limit",
-    "the data directory", "not connected", "broker is not responding", "heartbeat", "session lost",
-    "could not close the session", "slow to import", "blocking the event loop", "schedule missed runs",
+    "tq is still trying to reach a broker",
+    "Start a worker with `tq worker MODULE`",
+    "and will be retried. `tq status",
+    "cannot reach a peer",
+    "peer rejected",
+    "client rejected",
+    "leader failed to commit",
+    "clock skew",
+    "the open file limit",
+    "the data directory",
+    "not connected",
+    "broker is not responding",
+    "heartbeat",
+    "session lost",
+    "could not close the session",
+    "slow to import",
+    "blocking the event loop",
+    "schedule missed runs",
     "schedule skipped a run",
-)  # fmt: skip
+)
 """A busy machine, or a process that starts or stops, can cause these warnings."""
 
 

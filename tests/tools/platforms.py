@@ -16,17 +16,32 @@ from tests.tools.release.pythons import ROOT, supported_pythons
 
 UNIX_ONLY = [
     "tq/bench/*",
-    "tq/broker/doctor.py", "tq/broker/process_signals.py", "tq/broker/run.py", "tq/broker/server/*",
+    "tq/broker/doctor.py",
+    "tq/broker/process_signals.py",
+    "tq/broker/run.py",
+    "tq/broker/server/*",
     "tq/cli/provisioning/file_owner.py",
-    "tq/contrib/celery_transport/main_process.py", "tq/contrib/celery_transport/task_runner.py",
+    "tq/contrib/celery_transport/main_process.py",
+    "tq/contrib/celery_transport/task_runner.py",
     "tq/contrib/celery_transport/time_limits.py",
     "tq/devserver/*",
     "tq/system/disk.py",
-    "tq/worker/executors/child.py", "tq/worker/executors/forked_process.py", "tq/worker/executors/processes.py",
-    "tq/worker/executors/process_group.py", "tq/worker/executors/shared_log_buffer.py", "tq/worker/lifecycle/init_process.py", "tq/worker/lifecycle/roster.py", "tq/worker/lifecycle/signals.py", "tq/worker/lifecycle/subprocess_guard.py", "tq/worker/lifecycle/shutdown.py", "tq/worker/lifecycle/sweeper.py",
+    "tq/worker/executors/child.py",
+    "tq/worker/executors/forked_process.py",
+    "tq/worker/executors/processes.py",
+    "tq/worker/executors/process_group.py",
+    "tq/worker/executors/shared_log_buffer.py",
+    "tq/worker/lifecycle/init_process.py",
+    "tq/worker/lifecycle/roster.py",
+    "tq/worker/lifecycle/signals.py",
+    "tq/worker/lifecycle/subprocess_guard.py",
+    "tq/worker/lifecycle/shutdown.py",
+    "tq/worker/lifecycle/sweeper.py",
     "tq/worker/process_state/*",  # applications import forks.py, but only workers install its hooks
-    "tq/worker/metrics/*", "tq/worker/run.py", "tq/worker/worker.py",
-]  # fmt: skip
+    "tq/worker/metrics/*",
+    "tq/worker/run.py",
+    "tq/worker/worker.py",
+]
 """The files that may make Unix calls, because only brokers and workers reach those calls."""
 
 WHEEL_PLATFORMS = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"]
@@ -54,10 +69,23 @@ def run_mypy(platform: str, cache: Path, *arguments: str | Path) -> list[tuple[s
 def find_missing_wheel(platform: str, python: str) -> str | None:
     """Return uv's explanation if tq's dependencies cannot be installed without a compiler, or else None."""
     command = [
-        sys.executable, "-m", "uv", "pip", "compile", "--quiet", "pyproject.toml", "--python-platform", platform,
-        "--python-version", python, "--only-binary", ":all:", "--no-binary", PURE_PYTHON_SOURCE_PACKAGE,
+        sys.executable,
+        "-m",
+        "uv",
+        "pip",
+        "compile",
+        "--quiet",
+        "pyproject.toml",
+        "--python-platform",
+        platform,
+        "--python-version",
+        python,
+        "--only-binary",
+        ":all:",
+        "--no-binary",
+        PURE_PYTHON_SOURCE_PACKAGE,
         *(f"--no-binary={package}" for package in DOCUMENTED_MISSING_WHEELS.get(python, [])),
-    ]  # fmt: skip
+    ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return result.stderr if result.returncode else None
 

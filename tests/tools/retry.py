@@ -18,11 +18,15 @@ import pytest
 RETRIES_MAX = 2
 LAST_FAILED = Path(".pytest_cache/v/cache/lastfailed")
 REAL_PROCESS_TESTS = (
-    "tests/integration/celery_guide/", "tests/integration/cluster/", "tests/integration/upgrade/",
-    "tests/system/deploy/", "tests/system/hosts/",
-    "tests/combination/test_entry_points.py", "tests/integration/language_models/test_large_document.py",
+    "tests/integration/celery_guide/",
+    "tests/integration/cluster/",
+    "tests/integration/upgrade/",
+    "tests/system/deploy/",
+    "tests/system/hosts/",
+    "tests/combination/test_entry_points.py",
+    "tests/integration/language_models/test_large_document.py",
     "tests/integration/language_models/test_recipes.py::test_pydantic_ai_agent_in_a_blocking_task",
-)  # fmt: skip
+)
 
 
 def read_failed(root: Path) -> list[str]:

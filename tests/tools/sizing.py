@@ -146,11 +146,18 @@ def format_examples(sizes: Sizes) -> Iterator[str]:
 def measure_loads(sizes: Sizes) -> Iterator[str]:
     yield from format_heading(
         [
-            "Tasks/s", "Tasks per call", "Payload (bytes)", "Leader CPU (share of a core)",
-            "Leader CPU per task (µs)", "Follower CPU per task (µs)",
-            "Leader memory (MB)", "Store: formula", "Store: measured", "Store's file",
+            "Tasks/s",
+            "Tasks per call",
+            "Payload (bytes)",
+            "Leader CPU (share of a core)",
+            "Leader CPU per task (µs)",
+            "Follower CPU per task (µs)",
+            "Leader memory (MB)",
+            "Store: formula",
+            "Store: measured",
+            "Store's file",
         ]
-    )  # fmt: skip
+    )
     for load in LOADS:
         yield format_row(measure_load(load, sizes))
 

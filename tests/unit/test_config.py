@@ -45,8 +45,11 @@ def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None
     assert (loaded.config.log.level, loaded.config.log.format) == ("debug", "text")
     origins = loaded.origins
     assert (origins["node.id"], origins["node.listen"], origins["log.level"], origins["log.format"]) == (
-        "file", "flag", "TQ_LOG__LEVEL", "default"
-    )  # fmt: skip
+        "file",
+        "flag",
+        "TQ_LOG__LEVEL",
+        "default",
+    )
 
 
 def test_only_environment_values_convert_from_strings(tmp_path: Path) -> None:
@@ -131,9 +134,23 @@ def test_invalid_setting_is_rejected(tmp_path: Path, text: str, terms: tuple[str
 
 
 @pytest.mark.parametrize(
-    "value", ["7379", "127.0.0.1", "127.0.0.1:", ":7379", "127.0.0.1:x", "127.0.0.1:0", "127.0.0.1:65536", "::1:7379",
-              "127.0.0.1:\u00b2", "127.0.0.1:-1", "", "[]:1", "127.0.0.1:" + "9" * 5_000]
-)  # fmt: skip
+    "value",
+    [
+        "7379",
+        "127.0.0.1",
+        "127.0.0.1:",
+        ":7379",
+        "127.0.0.1:x",
+        "127.0.0.1:0",
+        "127.0.0.1:65536",
+        "::1:7379",
+        "127.0.0.1:\u00b2",
+        "127.0.0.1:-1",
+        "",
+        "[]:1",
+        "127.0.0.1:" + "9" * 5_000,
+    ],
+)
 def test_invalid_address_is_rejected(tmp_path: Path, value: str) -> None:
     (error,) = load_errors(tmp_path, f'[node]\nlisten = "{value}"')
     assert error.startswith("node.listen = ")

@@ -9,10 +9,31 @@ from tq.errors import ERRORS, InvalidRequest, NotLeader, TqError, from_wire, to_
 from tq.model import cbor
 
 CODES = {
-    "INTERNAL", "PROTOCOL", "INVALID", "UNSUPPORTED", "TOO_LARGE", "NOT_FOUND", "CONFLICT", "INVALID_STATE", "STALE",
-    "SESSION_LOST", "NOT_DONE", "BATCH_REFUSED", "UNAUTHENTICATED", "PERMISSION_DENIED", "BACKPRESSURE", "QUEUE_FULL",
-    "DISK_FULL", "RATE_LIMITED", "NOT_LEADER", "UNAVAILABLE", "WAIT_TIMEOUT", "CONFIG", "DATA_DAMAGED", "STORAGE_FAILED",
-}  # fmt: skip
+    "INTERNAL",
+    "PROTOCOL",
+    "INVALID",
+    "UNSUPPORTED",
+    "TOO_LARGE",
+    "NOT_FOUND",
+    "CONFLICT",
+    "INVALID_STATE",
+    "STALE",
+    "SESSION_LOST",
+    "NOT_DONE",
+    "BATCH_REFUSED",
+    "UNAUTHENTICATED",
+    "PERMISSION_DENIED",
+    "BACKPRESSURE",
+    "QUEUE_FULL",
+    "DISK_FULL",
+    "RATE_LIMITED",
+    "NOT_LEADER",
+    "UNAVAILABLE",
+    "WAIT_TIMEOUT",
+    "CONFIG",
+    "DATA_DAMAGED",
+    "STORAGE_FAILED",
+}
 
 
 def test_codes_are_stable() -> None:
@@ -34,9 +55,19 @@ def test_error_survives_a_round_trip(cls: type[TqError]) -> None:
     assert type(again) is cls
     assert again.message == str(again) == "what happened"
     assert (again.retry_after, again.leader, again.detail) == (0.25, "127.0.0.1:7379", {"field": "id", "value": 7})
-    assert to_wire(again) == fields == [
-        cls.code, "what happened", cls.retryable, 250, "127.0.0.1:7379", cls.fault, {"field": "id", "value": 7},
-    ]  # fmt: skip
+    assert (
+        to_wire(again)
+        == fields
+        == [
+            cls.code,
+            "what happened",
+            cls.retryable,
+            250,
+            "127.0.0.1:7379",
+            cls.fault,
+            {"field": "id", "value": 7},
+        ]
+    )
 
 
 def test_optional_fields_default_to_none() -> None:

@@ -220,7 +220,6 @@ def use_cron(world: World, duration: Any) -> object:
     return world.broker.client.get_cron("idle")
 
 
-# fmt: off
 USES: dict[str, Callable[[World, Any], object]] = {
     "task": lambda w, d: w.app.task(name="a", **all_options(tq.TaskOptions, d))(lambda: None).spec(),
     "options": lambda w, d: w.idle.options(**all_options(tq.Options, d)).submit().status(),
@@ -241,9 +240,10 @@ USES: dict[str, Callable[[World, Any], object]] = {
     "advance": lambda w, d: w.broker.advance(d),
     "run_until_idle": lambda w, d: w.broker.run_until_idle(timeout=d),
     "run_until_done": lambda w, d: w.broker.run_until_done(timeout=d),
-    "assert_replays": lambda w, d: assert_replays(w.app, w.broker.client.export_history(w.in_task(tq.step(name="a")(lambda: 1)).id), call_timeout=d),
+    "assert_replays": lambda w, d: assert_replays(
+        w.app, w.broker.client.export_history(w.in_task(tq.step(name="a")(lambda: 1)).id), call_timeout=d
+    ),
 }
-# fmt: on
 
 
 @pytest.mark.parametrize("name", USES)

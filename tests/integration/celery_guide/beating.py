@@ -34,9 +34,14 @@ FOLDER = os.environ.get("GUIDE_FOLDER", "")
 app.conf.beat_schedule = {
     "a-no-json": {"task": note.name, "schedule": 1.0, "args": (f"{FOLDER}/never", object())},
     "b-no-such-argument": {"task": note.name, "schedule": 1.0, "kwargs": {"colour": "red"}},
-    "c-to-all": {"task": note.name, "schedule": 3600.0, "args": (f"{FOLDER}/all",), "options": {"queue": "all-of-beating"}},
+    "c-to-all": {
+        "task": note.name,
+        "schedule": 3600.0,
+        "args": (f"{FOLDER}/all",),
+        "options": {"queue": "all-of-beating"},
+    },
     "y-brief": {"task": brief.name, "schedule": 1.0, "args": (f"{FOLDER}/brief",)},
     "z-good": {"task": note.name, "schedule": 1.0, "args": (f"{FOLDER}/good",), "options": {"expires": 60}},
-}  # fmt: skip
+}
 if app.conf.broker_url.startswith("tq"):  # This entry would crash Celery's own scheduler.
     app.conf.beat_schedule["e-no-time"] = {"task": note.name, "schedule": "tomorrow", "args": (f"{FOLDER}/never",)}

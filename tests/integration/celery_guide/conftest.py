@@ -40,9 +40,25 @@ COMMAND_ROLES = {
 }
 OWN_NAMES = [
     *[f"{file.stem.removeprefix('test_')}*" for file in Path(__file__).parent.glob("test_*.py")],
-    "all-of-beating", "broadcast_tasks", "cold", "custom", "extra", "feed_tasks", "foo", "idle", "images", "passing",
-    "priority.high", "raw", "routed", "single", "thrown-away", "video", "w0@tq.dq*", "warm",
-]  # fmt: skip
+    "all-of-beating",
+    "broadcast_tasks",
+    "cold",
+    "custom",
+    "extra",
+    "feed_tasks",
+    "foo",
+    "idle",
+    "images",
+    "passing",
+    "priority.high",
+    "raw",
+    "routed",
+    "single",
+    "thrown-away",
+    "video",
+    "w0@tq.dq*",
+    "warm",
+]
 """The queues and broadcasts of the apps."""
 
 

@@ -19,10 +19,19 @@ TASK_SIGNALS = [
     "task_revoked",
 ]
 WORKER_SIGNALS = [
-    "celeryd_init", "celeryd_after_setup", "import_modules", "worker_init", "worker_before_create_process",
-    "worker_process_init", "worker_ready", "worker_shutting_down", "worker_process_shutdown", "worker_shutdown",
-    "after_setup_logger", "after_setup_task_logger",
-]  # fmt: skip
+    "celeryd_init",
+    "celeryd_after_setup",
+    "import_modules",
+    "worker_init",
+    "worker_before_create_process",
+    "worker_process_init",
+    "worker_ready",
+    "worker_shutting_down",
+    "worker_process_shutdown",
+    "worker_shutdown",
+    "after_setup_logger",
+    "after_setup_task_logger",
+]
 
 
 def note(signal=None, **kwargs):

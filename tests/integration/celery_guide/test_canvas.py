@@ -73,8 +73,12 @@ def test_groups(page: GuideApp) -> None:
     result = group(page.add.s(i, i) for i in range(10))()
     assert result.get(timeout=TIMEOUT_S) == result.join(timeout=TIMEOUT_S) == list(range(0, 20, 2))
     assert (result.ready(), result.successful(), result.failed(), result.waiting(), result.completed_count()) == (
-        True, True, False, False, 10,
-    )  # fmt: skip
+        True,
+        True,
+        False,
+        False,
+        10,
+    )
     mixed = group(page.add.s(1, 1), page.fail.s())()
     values = mixed.get(timeout=TIMEOUT_S, propagate=False)
     assert (values[0], type(values[1])) == (2, ValueError)

@@ -88,9 +88,17 @@ def test_the_request(page: GuideApp) -> None:
     request = sent.get(timeout=TIMEOUT_S)
     assert request.pop("hostname") == f"w0@{page.backend.name}"
     assert request == {
-        "id": sent.id, "args": [1], "kwargs": {"y": 2}, "retries": 0, "is_eager": False, "called_directly": False,
-        "correlation_id": sent.id, "root_id": sent.id, "parent_id": None, "headers": "acme",
-    }  # fmt: skip
+        "id": sent.id,
+        "args": [1],
+        "kwargs": {"y": 2},
+        "retries": 0,
+        "is_eager": False,
+        "called_directly": False,
+        "correlation_id": sent.id,
+        "root_id": sent.id,
+        "parent_id": None,
+        "headers": "acme",
+    }
     assert page.dump(1)["called_directly"] is True
 
 
@@ -100,9 +108,13 @@ def test_handlers_of_a_task_and_its_log(page: GuideApp) -> None:
     with pytest.raises(ZeroDivisionError):
         bad.get(timeout=TIMEOUT_S)
     for line in (
-        f"{good.id} begins", "dividing 4", f"{good.id} succeeded, known as SUCCESS", f"{good.id} returned SUCCESS",
-        f"{bad.id} failed, known as FAILURE", f"{bad.id} returned FAILURE",
-    ):  # fmt: skip
+        f"{good.id} begins",
+        "dividing 4",
+        f"{good.id} succeeded, known as SUCCESS",
+        f"{good.id} returned SUCCESS",
+        f"{bad.id} failed, known as FAILURE",
+        f"{bad.id} returned FAILURE",
+    ):
         page.wait_for_log(line)
 
 

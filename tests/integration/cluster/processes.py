@@ -105,9 +105,13 @@ class Wire:
     """A raw protocol client that sends only what the test specifies, after the initial HELLO."""
 
     def __init__(
-        self, address: str, timeout: float = 20.0, receive_bytes: int | None = None, tls: ssl.SSLContext | None = None,
+        self,
+        address: str,
+        timeout: float = 20.0,
+        receive_bytes: int | None = None,
+        tls: ssl.SSLContext | None = None,
         key: str | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Connect to ``address``. A small ``receive_bytes`` shrinks the kernel's buffer, to simulate a slow reader."""
         host, _, port = address.rpartition(":")
         self.socket = socket.socket()

@@ -159,35 +159,92 @@ def response_fields(error: Any) -> object:
 
 
 # Each row has a call that fails, the class that users catch, and what they read from the error.
-# fmt: off
 ERRORS: dict[str, tuple[Callable[[str], object], type[Exception], Callable[[Any], object]]] = {
     "requests": (requests_get, requests.HTTPError, response_fields),
     "httpx": (httpx_get, httpx.HTTPStatusError, response_fields),
     "azure": (azure_get, azure.core.exceptions.HttpResponseError, response_fields),
     "aiohttp": (aiohttp_get, aiohttp.ClientResponseError, lambda e: (e.status, e.headers.get("Retry-After"))),
     "urllib": (urllib_get, urllib.error.HTTPError, lambda e: (e.code, e.headers["Retry-After"], e.headers["Absent"])),
-    "requests connection": (lambda _: unreachable(requests_get), requests.ConnectionError, lambda e: type(e.args[0].reason)),
+    "requests connection": (
+        lambda _: unreachable(requests_get),
+        requests.ConnectionError,
+        lambda e: type(e.args[0].reason),
+    ),
     "httpx connection": (lambda _: unreachable(httpx_get), httpx.ConnectError, lambda e: e.args),
-    "aiohttp connection": (lambda _: unreachable(aiohttp_get), aiohttp.ClientConnectorError, lambda e: (e.host, e.errno)),
+    "aiohttp connection": (
+        lambda _: unreachable(aiohttp_get),
+        aiohttp.ClientConnectorError,
+        lambda e: (e.host, e.errno),
+    ),
     "urllib connection": (lambda _: unreachable(urllib_get), urllib.error.URLError, lambda e: e.reason.errno),
     "botocore": (s3_get, ClientError, lambda e: (e.response, e.operation_name, type(e).__name__)),
-    "Stripe": (stripe_pay, stripe.CardError, lambda e: (e.error and e.error.decline_code, e.error["type"], e.error.param, hasattr(e.error, "absent"), e.http_status, e.user_message)),
-    "Stripe's nested objects": (stripe_pay, stripe.CardError, lambda e: (e.error.payment_intent.id, [(line.amount, str(line)) for line in e.error.payment_intent.lines])),
+    "Stripe": (
+        stripe_pay,
+        stripe.CardError,
+        lambda e: (
+            e.error and e.error.decline_code,
+            e.error["type"],
+            e.error.param,
+            hasattr(e.error, "absent"),
+            e.http_status,
+            e.user_message,
+        ),
+    ),
+    "Stripe's nested objects": (
+        stripe_pay,
+        stripe.CardError,
+        lambda e: (e.error.payment_intent.id, [(line.amount, str(line)) for line in e.error.payment_intent.lines]),
+    ),
     "Django": (lambda _: User(email="x", name="long").clean_fields(), ValidationError, lambda e: e.message_dict),
-    "REST framework": (lambda _: Signup(data={}).is_valid(raise_exception=True), serializers.ValidationError, lambda e: e.get_full_details()),
+    "REST framework": (
+        lambda _: Signup(data={}).is_valid(raise_exception=True),
+        serializers.ValidationError,
+        lambda e: e.get_full_details(),
+    ),
     "SQLAlchemy": (query, sqlalchemy.exc.OperationalError, lambda e: (e.params, e.orig.sqlite_errorname)),
-    "psycopg": (lambda _: throw(psycopg.IntegrityError("duplicate", info={ord("n"): b"key"})), psycopg.Error, lambda e: e.diag.constraint_name),
-    "psycopg2": (lambda _: throw(psycopg2.errors.UniqueViolation("duplicate"), pgcode="23505"), psycopg2.IntegrityError, lambda e: e.pgcode),
-    "asyncpg": (lambda _: throw(asyncpg.PostgresError.new({"C": "23505", "M": "duplicate", "n": "key"})), asyncpg.UniqueViolationError, lambda e: e.as_dict()),
-    "pymongo": (lambda _: throw(pymongo.errors.BulkWriteError({"writeErrors": [{"code": 11000, "op": {"_id": uuid4()}}]})), pymongo.errors.PyMongoError, lambda e: e.details),
-    "marshmallow": (lambda _: marshmallow.Schema(many=True).load([{"a": 1}]), marshmallow.ValidationError, lambda e: e.messages),
-    "jsonschema": (lambda _: jsonschema.validate([1], {"items": {"anyOf": [{"type": "string"}]}}), jsonschema.ValidationError, lambda e: (e.json_path, e.absolute_schema_path, e.parent.validator)),
-    "werkzeug": (lambda _: werkzeug.exceptions.abort(429, retry_after=7), werkzeug.exceptions.HTTPException, lambda e: e.get_headers()),
+    "psycopg": (
+        lambda _: throw(psycopg.IntegrityError("duplicate", info={ord("n"): b"key"})),
+        psycopg.Error,
+        lambda e: e.diag.constraint_name,
+    ),
+    "psycopg2": (
+        lambda _: throw(psycopg2.errors.UniqueViolation("duplicate"), pgcode="23505"),
+        psycopg2.IntegrityError,
+        lambda e: e.pgcode,
+    ),
+    "asyncpg": (
+        lambda _: throw(asyncpg.PostgresError.new({"C": "23505", "M": "duplicate", "n": "key"})),
+        asyncpg.UniqueViolationError,
+        lambda e: e.as_dict(),
+    ),
+    "pymongo": (
+        lambda _: throw(pymongo.errors.BulkWriteError({"writeErrors": [{"code": 11000, "op": {"_id": uuid4()}}]})),
+        pymongo.errors.PyMongoError,
+        lambda e: e.details,
+    ),
+    "marshmallow": (
+        lambda _: marshmallow.Schema(many=True).load([{"a": 1}]),
+        marshmallow.ValidationError,
+        lambda e: e.messages,
+    ),
+    "jsonschema": (
+        lambda _: jsonschema.validate([1], {"items": {"anyOf": [{"type": "string"}]}}),
+        jsonschema.ValidationError,
+        lambda e: (e.json_path, e.absolute_schema_path, e.parent.validator),
+    ),
+    "werkzeug": (
+        lambda _: werkzeug.exceptions.abort(429, retry_after=7),
+        werkzeug.exceptions.HTTPException,
+        lambda e: e.get_headers(),
+    ),
     "yaml": (lambda _: yaml.safe_load("a: ["), yaml.YAMLError, lambda e: e.problem),
     "ElementTree": (lambda _: ElementTree.fromstring("<a"), ElementTree.ParseError, lambda e: (e.code, e.position)),
-    "configparser": (lambda _: configparser.ConfigParser().read_string("[a]\nb"), configparser.ParsingError, lambda e: e.errors),
+    "configparser": (
+        lambda _: configparser.ConfigParser().read_string("[a]\nb"),
+        configparser.ParsingError,
+        lambda e: e.errors,
+    ),
 }
-# fmt: on
 
 
 @pytest.mark.parametrize("name", ERRORS)

@@ -39,8 +39,12 @@ def run_mypy() -> ErrorCodes:
     ]
     done = subprocess.run(
         [*argv, *(str(path.relative_to(ROOT)) for path in FILES)],
-        cwd=ROOT, capture_output=True, text=True, timeout=280, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
     assert done.returncode in (0, 1), done.stdout + done.stderr
     found: ErrorCodes = {path.name: {} for path in FILES}
     for path, line, code in re.findall(
@@ -59,8 +63,12 @@ def run_pyright(tmp_path: Path) -> ErrorCodes:
     config.write_text(json.dumps({"typeCheckingMode": "standard", "pythonVersion": "3.11", "extraPaths": [str(ROOT)]}))
     done = subprocess.run(
         [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable, "-p", str(config)],
-        cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
     assert done.returncode in (0, 1), done.stdout + done.stderr
     found: ErrorCodes = {path.name: {} for path in FILES}
     for one in json.loads(done.stdout)["generalDiagnostics"]:

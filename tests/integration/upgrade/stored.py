@@ -52,8 +52,11 @@ def archive_release(release: released.Release) -> Path:
                 _archive_backup(release, broker, code)
         assert broker.stop() == 0, broker.tail()
         state = subprocess.run(
-            [sys.executable, "-P", "-c", PRINT_STATE, str(broker.data), str(code)], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
-        )  # fmt: skip
+            [sys.executable, "-P", "-c", PRINT_STATE, str(broker.data), str(code)],
+            env={"PYTHONPATH": str(code)},
+            capture_output=True,
+            check=True,
+        )
         (broker.data / STATE).write_bytes(state.stdout)
         FOLDER.mkdir(exist_ok=True)
         path = FOLDER / f"{release.commit}.tar.xz"
@@ -64,8 +67,11 @@ def archive_release(release: released.Release) -> Path:
 
 def _archive_backup(release: released.Release, broker: Broker, code: Path) -> None:
     process = subprocess.run(
-        [*TQ_COMMAND, "backup", "-", "--brokers", broker.address], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
-    )  # fmt: skip
+        [*TQ_COMMAND, "backup", "-", "--brokers", broker.address],
+        env={"PYTHONPATH": str(code)},
+        capture_output=True,
+        check=True,
+    )
     with lzma.open(BACKUPS / f"{release.commit}.xz", "wb") as stream:
         stream.write(process.stdout)
 

@@ -18,10 +18,21 @@ from typing import Any, ParamSpec, TypeVar
 import attrs
 
 MODULES = [
-    "tq", "tq.errors", "tq.testing", "tq.verdicts", "tq.worker.handlers", "tq.worker.context", "tq.contrib.celery",
-    "tq.contrib.django", "tq.contrib.fastapi", "tq.contrib.logging", "tq.contrib.opentelemetry", "tq.contrib.outbox",
-    "tq.contrib.pydantic_ai", "tq.contrib.sentry",
-]  # fmt: skip
+    "tq",
+    "tq.errors",
+    "tq.testing",
+    "tq.verdicts",
+    "tq.worker.handlers",
+    "tq.worker.context",
+    "tq.contrib.celery",
+    "tq.contrib.django",
+    "tq.contrib.fastapi",
+    "tq.contrib.logging",
+    "tq.contrib.opentelemetry",
+    "tq.contrib.outbox",
+    "tq.contrib.pydantic_ai",
+    "tq.contrib.sentry",
+]
 offered: dict[str, set[str]] = defaultdict(set)
 required: dict[str, set[str]] = defaultdict(set)
 
@@ -196,10 +207,12 @@ def collect_grpc() -> None:
     for file in FileDescriptorSet.FromString(descriptors.read_bytes()).file:
         for service in file.service:
             for method in service.method:
-                offered[f"gRPC {file.package}.{service.name}.{method.name}"].update([
-                    f"takes {'a stream of ' * method.client_streaming}{method.input_type}",
-                    f"returns {'a stream of ' * method.server_streaming}{method.output_type}",
-                ])  # fmt: skip
+                offered[f"gRPC {file.package}.{service.name}.{method.name}"].update(
+                    [
+                        f"takes {'a stream of ' * method.client_streaming}{method.input_type}",
+                        f"returns {'a stream of ' * method.server_streaming}{method.output_type}",
+                    ]
+                )
         collect_grpc_types(f"gRPC {file.package}", file.message_type, file.enum_type)
 
 

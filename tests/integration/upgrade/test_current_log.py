@@ -91,8 +91,12 @@ def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatc
         machine.apply(index, data)
         digests.append(state_digest(store.txn).hex())
     process = subprocess.run(
-        [sys.executable, "-P", "-c", APPLY, str(old.code)], env={"PYTHONPATH": str(old.code)},
-        input=cbor2.dumps([attrs.astuple(settings), entries]), capture_output=True, check=False, timeout=300,
-    )  # fmt: skip
+        [sys.executable, "-P", "-c", APPLY, str(old.code)],
+        env={"PYTHONPATH": str(old.code)},
+        input=cbor2.dumps([attrs.astuple(settings), entries]),
+        capture_output=True,
+        check=False,
+        timeout=300,
+    )
     assert process.returncode == 0, process.stderr.decode()
     assert process.stdout.decode().split() == digests

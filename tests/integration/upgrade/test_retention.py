@@ -61,8 +61,12 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
     config.write_text(f'[node]\ndata_dir = "{rejected}"\n')
     old_restore = subprocess.run(
         [sys.executable, "-P", "-m", "tq", "restore", str(backup), "--config", str(config)],
-        env={"PYTHONPATH": str(old.code)}, capture_output=True, text=True, timeout=WAIT_S, check=False,
-    )  # fmt: skip
+        env={"PYTHONPATH": str(old.code)},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+        check=False,
+    )
     assert old_restore.returncode != 0
     assert f"format {STORE_FORMAT}" in old_restore.stderr
     assert [path.name for path in rejected.iterdir()] == ["lock"]

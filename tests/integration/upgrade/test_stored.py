@@ -50,9 +50,17 @@ def test_log_replay_produces_recorded_digest(data: Path) -> None:
     assert record is not None
     assert record.is_formed
     node = Node(
-        node_id=record.node_id, peers=[], disk=disk, clock=clock, random=SeededRandom(1), sync=InlineSync(clock),
-        applied_index=0, election_ms=(100, 200), heartbeat_ms=50, initial_members=record.members,
-    )  # fmt: skip
+        node_id=record.node_id,
+        peers=[],
+        disk=disk,
+        clock=clock,
+        random=SeededRandom(1),
+        sync=InlineSync(clock),
+        applied_index=0,
+        election_ms=(100, 200),
+        heartbeat_ms=50,
+        initial_members=record.members,
+    )
     store = MemoryStore()
     machine = StateMachine(store.txn)
     try:

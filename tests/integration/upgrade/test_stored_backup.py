@@ -14,15 +14,36 @@ from tq.system import RealClock, RealDisk, RealRandom
 TASKS = {
     "format-1": {"scheduled": 2, "pending": 3, "completed": 1, "cancelled": 6, "expired": 1, "dead": 1},
     "25ce1269": {
-        "waiting": 2, "scheduled": 5, "pending": 6, "completed": 4, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+        "waiting": 2,
+        "scheduled": 5,
+        "pending": 6,
+        "completed": 4,
+        "cancelled": 7,
+        "expired": 1,
+        "skipped": 1,
+        "dead": 2,
     },
     "440c2742": {
-        "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+        "waiting": 6,
+        "scheduled": 5,
+        "pending": 6,
+        "completed": 6,
+        "cancelled": 7,
+        "expired": 1,
+        "skipped": 1,
+        "dead": 2,
     },
     "98f96599": {
-        "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+        "waiting": 6,
+        "scheduled": 5,
+        "pending": 6,
+        "completed": 6,
+        "cancelled": 7,
+        "expired": 1,
+        "skipped": 1,
+        "dead": 2,
     },
-}  # fmt: skip
+}
 TASKS["aba00450"] = TASKS["e62c233f"] = TASKS["59c438d4"] = TASKS["cd9c1515"] = TASKS["98f96599"]
 
 

@@ -23,10 +23,16 @@ from tq.bench.processes import Sandbox, find_free_ports
 Surface = dict[str, list[str]]
 NOT_CALLED_BY_PROGRAMS = {
     # tq returns these classes.
-    "tq.AsyncEvents()", "tq.Events()", "tq.QueueInfo()", "tq.TaskInfo()", "tq.contrib.django.OnCommit()",
+    "tq.AsyncEvents()",
+    "tq.Events()",
+    "tq.QueueInfo()",
+    "tq.TaskInfo()",
+    "tq.contrib.django.OnCommit()",
     # These were undocumented steps of the integration.
-    "tq.contrib.pydantic_ai.call_tool()", "tq.contrib.pydantic_ai.request()", "tq.contrib.pydantic_ai.request_stream()",
-}  # fmt: skip
+    "tq.contrib.pydantic_ai.call_tool()",
+    "tq.contrib.pydantic_ai.request()",
+    "tq.contrib.pydantic_ai.request_stream()",
+}
 HARMLESS_CHANGES = {
     "[storage]": {"checkpoint_ms defaults to 100"},  # The interval affects only speed.
     "tq submit": {"--queue defaults to 'default'"},  # The command applies this default itself, as do the next two.
@@ -38,20 +44,26 @@ ALWAYS_REQUIRED = {"POST /tasks/{id}/signals/~": {"id"}}  # Earlier OpenAPI docu
 RELEASED_BREAKS = {
     "tq worker": {"--drain defaults to '1m'"},
     "tq.contrib.celery.CeleryTask.retry()": {
-        "exc at position 1", "countdown at position 2", "eta at position 3", "max_retries at position 4",
+        "exc at position 1",
+        "countdown at position 2",
+        "eta at position 3",
+        "max_retries at position 4",
     },
     "gRPC tq.v1.Tq.CompleteTask": {"returns .tq.v1.State"},
     "gRPC tq.v1.Tq.CompletePromise": {"returns .tq.v1.State"},
-}  # fmt: skip
+}
 """Later releases depend on these changes, which the release notes describe. Do not add any."""
 
 
 def surface(code: Path | None) -> tuple[Surface, Surface]:
     script = Path(__file__).with_name("surface.py")
     process = subprocess.run(
-        [sys.executable, "-P", str(script)], env={} if code is None else {"PYTHONPATH": str(code)},
-        capture_output=True, check=False, timeout=240,  # It compiles a whole release, and imports every integration.
-    )  # fmt: skip
+        [sys.executable, "-P", str(script)],
+        env={} if code is None else {"PYTHONPATH": str(code)},
+        capture_output=True,
+        check=False,
+        timeout=240,  # It compiles a whole release, and imports every integration.
+    )
     assert process.returncode == 0, process.stderr.decode()
     offered, required = json.loads(process.stdout)
     return offered, required

@@ -79,8 +79,14 @@ def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old) -
         session.checkpoint(held, b"a part")
         before, queues, workers = read_tasks(client), client.queues(), [worker.name for worker in client.workers()]
         assert {task.state for task in before.values()} >= {
-            "pending", "scheduled", "running", "completed", "dead", "cancelled", "expired"
-        }  # fmt: skip
+            "pending",
+            "scheduled",
+            "running",
+            "completed",
+            "dead",
+            "cancelled",
+            "expired",
+        }
         broker.kill()
 
         use_version(broker, None)

@@ -58,9 +58,16 @@ class Shop:
     def start_worker(self, name: str, code: Path | None, deploy: int) -> Process:
         """Start a worker and wait until it has registered. ``code`` is a release's directory, or None."""
         worker = self.sandbox.worker(
-            self.cluster.brokers, "busy_shop", "--name", name, "--concurrency", "16",
-            name=name, path=[*filter(None, [code]), self.sandbox.folder], environ={"DEPLOY": str(deploy)},
-        )  # fmt: skip
+            self.cluster.brokers,
+            "busy_shop",
+            "--name",
+            name,
+            "--concurrency",
+            "16",
+            name=name,
+            path=[*filter(None, [code]), self.sandbox.folder],
+            environ={"DEPLOY": str(deploy)},
+        )
         worker.start()
         eventually(f"{name} has registered", lambda: name in [w.name for w in self.client.workers()], worker, WAIT_S)
         return worker
@@ -194,8 +201,13 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         tasks = list(client.list_all())
         assert {task.state for task in tasks} == {"completed"}
         assert Counter(task.type for task in tasks) == {
-            "sell": sold, "double": 2 * sold, "held": len(early + late + children), "approved": 4, "edited": 3, "limited": 2
-        }  # fmt: skip
+            "sell": sold,
+            "double": 2 * sold,
+            "held": len(early + late + children),
+            "approved": 4,
+            "edited": 3,
+            "limited": 2,
+        }
 
         for process in sandbox.processes:
             if process.alive and process not in cluster.nodes:

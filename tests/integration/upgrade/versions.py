@@ -36,9 +36,13 @@ def run(program: str, brokers: str, code: Path | None) -> str:
     """Run a Python program to completion and return its output."""
     paths = ":".join(map(str, filter(None, [code, HERE])))
     process = subprocess.run(
-        [sys.executable, "-P", "-c", program, brokers], env={"PYTHONPATH": paths, "TQ_BROKERS": brokers},
-        capture_output=True, text=True, timeout=WAIT_S, check=False,
-    )  # fmt: skip
+        [sys.executable, "-P", "-c", program, brokers],
+        env={"PYTHONPATH": paths, "TQ_BROKERS": brokers},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+        check=False,
+    )
     assert process.returncode == 0, process.stderr
     return process.stdout
 

@@ -82,9 +82,18 @@ def populate(client: Client, name: str) -> dict[str, str]:
     client.rotate_key(key.id)
     client.revoke_key(client.create_key(f"{name}-leaked", "app").id)
     ids = {
-        "completed": first, "scheduled": second, "waiting": third, "dead": dead, "skipped": skipped, "running": group,
-        "member": members[1], "then": then, "pending": limited[0], "replaced": replaced, "late": late,
-    }  # fmt: skip
+        "completed": first,
+        "scheduled": second,
+        "waiting": third,
+        "dead": dead,
+        "skipped": skipped,
+        "running": group,
+        "member": members[1],
+        "then": then,
+        "pending": limited[0],
+        "replaced": replaced,
+        "late": late,
+    }
     verify(client, name, ids)
     return ids
 
@@ -102,8 +111,9 @@ def verify(client: Client, name: str, ids: dict[str, str]) -> None:
     get_key_values = getattr(client, "get_key_values", None) or client.notes
     assert get_key_values([f"{name}-note"])[1] == [b"remembered"]
     assert {key.name: key.ended_at is None for key in client.list_keys() if key.name.startswith(name)} == {
-        f"{name}-key": True, f"{name}-leaked": False,
-    }  # fmt: skip
+        f"{name}-key": True,
+        f"{name}-leaked": False,
+    }
     assert client.audit(limit=5)
     settings = next(queue for queue in client.queues() if queue.name == f"{name}-limited")
     assert settings.length == 4, settings

@@ -147,7 +147,8 @@ class Runner:
             rate = kind.tries / max(kind.seconds, 0.001) * 60
             failed = f"; {len(kind.failed)} FAILED: {kind.failed}" if kind.failed else ""
             print(
-                f"  {kind.name:8} {kind.tries} {kind.trial_name}, {rate:.0f} a minute, seeds {self.seed} to {last}{failed}"
+                f"  {kind.name:8} {kind.tries} {kind.trial_name}, {rate:.0f} a minute, "
+                f"seeds {self.seed} to {last}{failed}"
             )
         sys.stdout.flush()
 

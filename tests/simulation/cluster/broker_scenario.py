@@ -105,9 +105,19 @@ class Run:
     def _fault(self) -> None:
         random, rig = self.random, self.rig
         names = (
-            "network", "network", "network", "power", "power", "kill", "stop", "pause", "wall clock", "full map",
-            "failed sync", "full disk",
-        )  # fmt: skip
+            "network",
+            "network",
+            "network",
+            "power",
+            "power",
+            "kill",
+            "stop",
+            "pause",
+            "wall clock",
+            "full map",
+            "failed sync",
+            "full disk",
+        )
         name = names[random.below(len(names))]
         self.faults[name] += 1
         match name:

@@ -138,9 +138,14 @@ class SimGroup(EventLoop):
     """
 
     def __init__(
-        self, seed: int, size: int, *, segment_bytes: int = 4096, ready_ms: int = limits.FOLLOWER_READY_MS,
+        self,
+        seed: int,
+        size: int,
+        *,
+        segment_bytes: int = 4096,
+        ready_ms: int = limits.FOLLOWER_READY_MS,
         expected: tuple[type[TqError], ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)
@@ -199,12 +204,23 @@ class SimGroup(EventLoop):
         joins = member.name not in self._founders or member.generation > 0
         peers = list(self.members) if joins else self._founders
         member.node = Node(
-            node_id=member.name, peers=[other for other in peers if other != member.name], is_joiner=joins, disk=member.disk,
-            clock=member.clock, random=member.random.fork(), sync=sync, applied_index=member.checkpointed,
-            election_ms=ELECTION_MS, heartbeat_ms=HEARTBEAT_MS, segment_bytes=self._segment_bytes,
-            tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, initial_members=member.known_incarnations,
+            node_id=member.name,
+            peers=[other for other in peers if other != member.name],
+            is_joiner=joins,
+            disk=member.disk,
+            clock=member.clock,
+            random=member.random.fork(),
+            sync=sync,
+            applied_index=member.checkpointed,
+            election_ms=ELECTION_MS,
+            heartbeat_ms=HEARTBEAT_MS,
+            segment_bytes=self._segment_bytes,
+            tail_bytes_max=2_000,
+            keep_bytes=self.keep_bytes,
+            part_bytes=PART_BYTES,
+            initial_members=member.known_incarnations,
             ready_ms=self._ready_ms,
-        )  # fmt: skip
+        )
         self.logs.forget(member.label)
         member.wake_ms = self.now_ms
 
@@ -451,8 +467,9 @@ class SimGroup(EventLoop):
             place = (term, index, data)
             self.run_until(
                 lambda place=place, leader=leader: self._is_committed(*place) or self._gave_up(leader, place[0]),  # type: ignore[misc]
-                max(1, end_ms - self.now_ms), f"{data!r} committed",
-            )  # fmt: skip
+                max(1, end_ms - self.now_ms),
+                f"{data!r} committed",
+            )
             if self._is_committed(term, index, data):
                 return index
 

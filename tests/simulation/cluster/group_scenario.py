@@ -51,12 +51,29 @@ class GroupScenario:
         self.log: list[str] = []
         self._proposed = 0
         self._actions: list[tuple[int, Callable[[], object]]] = [
-            (60, self._propose), (15, self._read), (3, self._transfer), (3, self._change_voters), (6, self._step_toward_target), (14, self._checkpoint), (4, self._kill), (4, self._power_loss),
-            (3, self._power_fails_soon), (14, self._restart), (4, self._pause), (8, self._resume), (3, self._isolate),
-            (3, self._cut_one_way), (2, self._partition), (5, self._heal), (1, self._all_down), (2, self._lose_messages),
-            (2, self._lose_disk), (12, self._admit), (3, self._toggle_old_disk),
+            (60, self._propose),
+            (15, self._read),
+            (3, self._transfer),
+            (3, self._change_voters),
+            (6, self._step_toward_target),
+            (14, self._checkpoint),
+            (4, self._kill),
+            (4, self._power_loss),
+            (3, self._power_fails_soon),
+            (14, self._restart),
+            (4, self._pause),
+            (8, self._resume),
+            (3, self._isolate),
+            (3, self._cut_one_way),
+            (2, self._partition),
+            (5, self._heal),
+            (1, self._all_down),
+            (2, self._lose_messages),
+            (2, self._lose_disk),
+            (12, self._admit),
+            (3, self._toggle_old_disk),
             (2, self._report_false_exit),
-        ]  # fmt: skip
+        ]
 
     def play(self, for_ms: int) -> None:
         """Inject faults for ``for_ms`` of simulated time, then check that the group recovers."""
@@ -134,10 +151,13 @@ class GroupScenario:
         """Run like ``play`` with a changing target membership, which must be reached once the faults stop."""
         self._target_members = [f"n{number}" for number in range(1, max(3, len(self.group.members)) + 1)]
         self._actions += [
-            (40, self._step_toward_target), (20, self._lose_machine), (10, self._fail_during_change), (5, self._partition_leader_with_nonvoters),
+            (40, self._step_toward_target),
+            (20, self._lose_machine),
+            (10, self._fail_during_change),
+            (5, self._partition_leader_with_nonvoters),
             (10, self._cancel_removal),
             (3, self._move),
-        ]  # fmt: skip
+        ]
         self._inject_faults(for_ms)
         self._is_injecting = False
         self.group.heal()

@@ -60,10 +60,18 @@ class NodeProcess:
         self.led = False
         recorder.begin_process()
         self.node = Node(
-            node_id="n1", peers=[], disk=disk, clock=clock, random=random, sync=self.late or InlineSync(clock),
-            applied_index=recorder.checkpoint, election_ms=(600, 1_200), heartbeat_ms=150,
-            segment_bytes=SEGMENT_BYTES, tail_bytes_max=TAIL_BYTES,
-        )  # fmt: skip
+            node_id="n1",
+            peers=[],
+            disk=disk,
+            clock=clock,
+            random=random,
+            sync=self.late or InlineSync(clock),
+            applied_index=recorder.checkpoint,
+            election_ms=(600, 1_200),
+            heartbeat_ms=150,
+            segment_bytes=SEGMENT_BYTES,
+            tail_bytes_max=TAIL_BYTES,
+        )
 
     def turn(self) -> None:
         self.node.turn()

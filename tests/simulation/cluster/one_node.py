@@ -120,13 +120,20 @@ class SimHost:
         for id in self.ids():
             if (task := self.task(id)) is not None:
                 attempts = [row for row in task["history"] if row["outcome"] != "stale"]
-                self._write({
-                    "final": id.hex(), "state": task["state"], "fence": task["fence"], "attempt": task["attempt"],
-                    "crashes": task["crashes"], "reason": task["reason"],
-                    "body": None if task["result"] is None else bytes(task["result"]).decode(),
-                    "fences": [row["fence"] for row in attempts], "outcomes": [row["outcome"] for row in attempts],
-                    "dropped": task["history_dropped"],
-                })  # fmt: skip
+                self._write(
+                    {
+                        "final": id.hex(),
+                        "state": task["state"],
+                        "fence": task["fence"],
+                        "attempt": task["attempt"],
+                        "crashes": task["crashes"],
+                        "reason": task["reason"],
+                        "body": None if task["result"] is None else bytes(task["result"]).decode(),
+                        "fences": [row["fence"] for row in attempts],
+                        "outcomes": [row["outcome"] for row in attempts],
+                        "dropped": task["history_dropped"],
+                    }
+                )
 
     def resume(self, record: dict[str, Any]) -> None:
         """Append a history record from an earlier process, and continue after it."""
@@ -233,10 +240,18 @@ class BrokerProcess:
         self.sync = DelayedSync() if host.late else InlineSync(host.clock)
         host.disk.lock()
         self.node = Node(
-            node_id="n1", peers=[], disk=host.disk, clock=host.clock, random=host.random.fork(), sync=self.sync,
-            applied_index=host.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
-            segment_bytes=SEGMENT_BYTES, tail_bytes_max=TAIL_BYTES,
-        )  # fmt: skip
+            node_id="n1",
+            peers=[],
+            disk=host.disk,
+            clock=host.clock,
+            random=host.random.fork(),
+            sync=self.sync,
+            applied_index=host.store.checkpointed_index,
+            election_ms=(600, 1_200),
+            heartbeat_ms=150,
+            segment_bytes=SEGMENT_BYTES,
+            tail_bytes_max=TAIL_BYTES,
+        )
         host.on_start(self.node)
         self.broker = Broker(CONFIG, host.store, self.node, host.disk, host.clock, host.random.fork(), bytes(16))
         self._applied = host.store.checkpointed_index
@@ -327,9 +342,13 @@ class BrokerProcess:
     def _spec(self) -> Spec:
         random = self.random
         spec = Spec(
-            random.bytes(16), "work", random.bytes(random.below(self.host.payload_bytes_max)), QUEUES[random.below(2)],
-            PRIORITIES[random.below(3)], retry=Retry(3, 200, 2_000, 1_000, 200),
-        )  # fmt: skip
+            random.bytes(16),
+            "work",
+            random.bytes(random.below(self.host.payload_bytes_max)),
+            QUEUES[random.below(2)],
+            PRIORITIES[random.below(3)],
+            retry=Retry(3, 200, 2_000, 1_000, 200),
+        )
         option = random.below(12)
         if option == 0:
             return spec._replace(delay_ms=1 + random.below(2_000))
@@ -398,9 +417,11 @@ class BrokerProcess:
             outcome = outcome[random.below(len(outcome))]
         body = f"{id.hex()}:{fence}"
         content = {
-            Outcome.COMPLETE: ["text/plain", body.encode()], Outcome.FAIL: [["E", "failed", ""], False, None],
-            Outcome.RELEASE: None, Outcome.SNOOZE: 300,
-        }[outcome]  # fmt: skip
+            Outcome.COMPLETE: ["text/plain", body.encode()],
+            Outcome.FAIL: [["E", "failed", ""], False, None],
+            Outcome.RELEASE: None,
+            Outcome.SNOOZE: 300,
+        }[outcome]
         name = outcome.name.lower()
         key = host.call("reporter", "report", items=[[id.hex(), fence, name, body]])
 

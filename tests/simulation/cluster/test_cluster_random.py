@@ -28,10 +28,22 @@ SPECIAL_COMMANDS = {
 }
 """The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
 CHECKED_CASES = (
-    "rate", "quota", "concurrency", "step", "prepaid", "correction", "pause", "batched result", "halving", "hook",
+    "rate",
+    "quota",
+    "concurrency",
+    "step",
+    "prepaid",
+    "correction",
+    "pause",
+    "batched result",
+    "halving",
+    "hook",
     "prefetched",
-    "fenced value", "repeated record", "value read", "filled",
-)  # fmt: skip
+    "fenced value",
+    "repeated record",
+    "value read",
+    "filled",
+)
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -338,9 +338,12 @@ def test_follower_leaves_decisions_to_leader():
     cluster.kill(other)
     cluster.run(2_000)
     for kind, fields in (
-        (m.SubmitTask, ([task(1)],)), (m.CancelTask, ([task_id(1)], 0)), (m.GetTask, (task_id(1), 0, 0, True)),
-        (m.ClaimTask, (b"session000000001", 1, [], 1, 0)), (m.Workers, ()),
-    ):  # fmt: skip
+        (m.SubmitTask, ([task(1)],)),
+        (m.CancelTask, ([task_id(1)], 0)),
+        (m.GetTask, (task_id(1), 0, 0, True)),
+        (m.ClaimTask, (b"session000000001", 1, [], 1, 0)),
+        (m.Workers, ()),
+    ):
         with pytest.raises(NotLeader):
             script_client.answer(script_client.ask(kind, *fields))  # type: ignore[arg-type]
     assert_replicas_equal(cluster)

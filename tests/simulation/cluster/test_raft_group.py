@@ -507,9 +507,16 @@ def test_uninstalled_pending_snapshot_is_reported():
     group.run_until(lambda: member.node is None, 5_000, "the installation")
     with pytest.raises(InternalError, match=r"install .*snapshot/.*\.whole"):
         Node(
-            node_id=late, peers=others(group, late), disk=member.disk, clock=member.clock, random=group.random,
-            sync=InlineSync(member.clock), applied_index=member.checkpointed, election_ms=(200, 400), heartbeat_ms=50,
-        )  # fmt: skip
+            node_id=late,
+            peers=others(group, late),
+            disk=member.disk,
+            clock=member.clock,
+            random=group.random,
+            sync=InlineSync(member.clock),
+            applied_index=member.checkpointed,
+            election_ms=(200, 400),
+            heartbeat_ms=50,
+        )
     member.take_state = take_state  # type: ignore[method-assign]
     group.start(late)
     group.finish()

@@ -78,11 +78,20 @@ class Brokers:
         finish_installation(member.disk, member.store)
         member.sync = DelayedSync() if self.late else InlineSync(member.clock)
         member.node = Node(
-            node_id=name, peers=[other for other in NAMES if other != name], disk=member.disk, clock=member.clock,
-            random=member.random.fork(), sync=member.sync, applied_index=member.store.checkpointed_index,
-            election_ms=(200, 400), heartbeat_ms=50, segment_bytes=SEGMENT_BYTES, tail_bytes_max=1_000, keep_bytes=0,
+            node_id=name,
+            peers=[other for other in NAMES if other != name],
+            disk=member.disk,
+            clock=member.clock,
+            random=member.random.fork(),
+            sync=member.sync,
+            applied_index=member.store.checkpointed_index,
+            election_ms=(200, 400),
+            heartbeat_ms=50,
+            segment_bytes=SEGMENT_BYTES,
+            tail_bytes_max=1_000,
+            keep_bytes=0,
             part_bytes=PART_BYTES,
-        )  # fmt: skip
+        )
         peers = tuple(
             config.PeerEntry(other, f"127.0.0.1:{8000 + at}", f"127.0.0.1:{9000 + at}")
             for at, other in enumerate(NAMES)
@@ -93,9 +102,16 @@ class Brokers:
             storage=config.StorageSection(checkpoint_ms=100),
         )
         member.broker = Broker(
-            settings, member.store, member.node, member.disk, member.clock, member.random.fork(), CLUSTER_ID,
-            lambda to, channel, message: self._send(name, to, channel, message), self.new_work,
-        )  # fmt: skip
+            settings,
+            member.store,
+            member.node,
+            member.disk,
+            member.clock,
+            member.random.fork(),
+            CLUSTER_ID,
+            lambda to, channel, message: self._send(name, to, channel, message),
+            self.new_work,
+        )
         member.node.send = lambda to, message: (self._send(name, to, CHANNEL_RAFT, message), None)[1]
         broker = member.broker
         member.passes = PassRunner(

@@ -53,10 +53,17 @@ LIMITS = {
 LIMIT_NAMES = [*LIMITS, "undeclared"]
 LIMIT_KEYS = [None, None, "x", "y"]
 SETTINGS: dict[str, list[Any]] = {
-    "paused": [True, None, None], "max_length": [2, None, None], "expires_in_ms": [1_000, None],
-    "finished_keep_ms": [0, 5_000, None], "dead_keep_ms": [0, None], "concurrency": [1, 2, None], "rate": ["1/s", None],
-    "key_concurrency": [2, None], "key_rate": ["1/s", None], "wait_max_ms": [1, None],
-}  # fmt: skip
+    "paused": [True, None, None],
+    "max_length": [2, None, None],
+    "expires_in_ms": [1_000, None],
+    "finished_keep_ms": [0, 5_000, None],
+    "dead_keep_ms": [0, None],
+    "concurrency": [1, 2, None],
+    "rate": ["1/s", None],
+    "key_concurrency": [2, None],
+    "key_rate": ["1/s", None],
+    "wait_max_ms": [1, None],
+}
 
 
 class Nodes(Protocol):
@@ -169,11 +176,20 @@ class CommandGenerator:
         limit_ms = 60_000 if self.is_durable else 1_000
         times = {name: self.pick(limit_ms, None, None, None) for name in ("expires_in_ms", "timeout_ms", "deadline_ms")}
         return Spec(
-            id or self.new_id(), self.pick(*TYPES), b"", self.pick(*QUEUES), self.pick(150, 150, self.random.randrange(256)),
-            retry=Retry(self.pick(1, 3), 1_000), idempotency_key=self.pick(f"k{self.made}", None),
-            result_ttl_ms=self.pick(0, limits.DAY_MS), kept_for=kept_for, undo_after_ms=self.pick(None, 0, 1_000),
-            **waits, **limited, **times,
-        )  # fmt: skip
+            id or self.new_id(),
+            self.pick(*TYPES),
+            b"",
+            self.pick(*QUEUES),
+            self.pick(150, 150, self.random.randrange(256)),
+            retry=Retry(self.pick(1, 3), 1_000),
+            idempotency_key=self.pick(f"k{self.made}", None),
+            result_ttl_ms=self.pick(0, limits.DAY_MS),
+            kept_for=kept_for,
+            undo_after_ms=self.pick(None, 0, 1_000),
+            **waits,
+            **limited,
+            **times,
+        )
 
     def parent(self) -> bytes:
         return self.pick(bytes(16), *self.known())
@@ -534,19 +550,41 @@ class CommandGenerator:
 
     def command(self) -> c.Command:
         weights = {  # (in general, with is_durable)
-            self.submit: (6, 1), self.submit_groups: (2, 0.5), self.submit_child: (0.5, 3), self.claim: (6, 10),
-            self.report: (6, 10), self.append_step: (2, 10), self.checkpoint: (0.5, 0.5), self.signal: (1, 6),
-            self.resolve: (0.5, 4), self.run_again: (2, 1), self.act: (2, 3), self.bulk: (1, 0.2),
-            self.complete_promise: (2, 1), self.set_queue: (2, 0.5), self.cron: (2, 0.1), self.lose: (2, 1),
-            self.administer: (3, 0.1), self.configure: (1, 0.5), self.resend: (1, 3), self.hold_undos: (1, 1),
-            self.declare_hooks: (1.5, 1), self.set_values: (1, 2), self.declare_manifest: (1, 0.5),
-        }  # fmt: skip
+            self.submit: (6, 1),
+            self.submit_groups: (2, 0.5),
+            self.submit_child: (0.5, 3),
+            self.claim: (6, 10),
+            self.report: (6, 10),
+            self.append_step: (2, 10),
+            self.checkpoint: (0.5, 0.5),
+            self.signal: (1, 6),
+            self.resolve: (0.5, 4),
+            self.run_again: (2, 1),
+            self.act: (2, 3),
+            self.bulk: (1, 0.2),
+            self.complete_promise: (2, 1),
+            self.set_queue: (2, 0.5),
+            self.cron: (2, 0.1),
+            self.lose: (2, 1),
+            self.administer: (3, 0.1),
+            self.configure: (1, 0.5),
+            self.resend: (1, 3),
+            self.hold_undos: (1, 1),
+            self.declare_hooks: (1.5, 1),
+            self.set_values: (1, 2),
+            self.declare_manifest: (1, 0.5),
+        }
         if self.has_limits:
             weights |= {
-                self.claim: (12, 14), self.acquire_limits: (10, 12), self.settle_limits: (5, 5),
-                self.change_limit: (3, 3), self.declare_limits: (1, 1), self.declare_batches: (0.5, 0.5),
-                self.submit_items: (2, 1), self.declare_manifest: (4, 4),
-            }  # fmt: skip
+                self.claim: (12, 14),
+                self.acquire_limits: (10, 12),
+                self.settle_limits: (5, 5),
+                self.change_limit: (3, 3),
+                self.declare_limits: (1, 1),
+                self.declare_batches: (0.5, 0.5),
+                self.submit_items: (2, 1),
+                self.declare_manifest: (4, 4),
+            }
         (generate,) = self.random.choices(list(weights), [weight[self.is_durable] for weight in weights.values()])
         return generate()
 

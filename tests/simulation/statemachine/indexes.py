@@ -240,10 +240,7 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
 def check_sessions(txn: ReadTxn, model: Model) -> None:
     stored = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
     assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(stored), "a row of a session that is over"
-    expected = {
-        id: [s.name, list(s.types), list(s.queues), *_optional_fields(s)]
-        for id, s in model.sessions.items()
-    }  # fmt: skip
+    expected = {id: [s.name, list(s.types), list(s.queues), *_optional_fields(s)] for id, s in model.sessions.items()}
     assert stored == expected
 
 

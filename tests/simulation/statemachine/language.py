@@ -5,12 +5,15 @@ IDs when padded with zeros. Durations are ``5s``, ``3m``, ``2h``, ``1d`` or plai
 only ``+5s`` advances log time before the entry. ``|`` separates the items of one command:
 
     submit [atomic] NAME [type= queue= payload= priority= delay= not_before=+5s expires= timeout= deadline= attempts=
-           backoff=5s jitter=20% unique= during=pending for=1m debounce=KEY:5s:1m key= tags=a,b headers=k:v result_ttl= id= after=a,b:failure,c:done takes=a:PARAMETER,b
-           order= slots=KEY:2 rate=KEY:10/s limits=USES fair= kept_for=TASK promise in=GROUP step_of=GROUP] | NAME ... | group NAME [name= | more] [open=1h in=GROUP by=TASK] ...
+           backoff=5s jitter=20% unique= during=pending for=1m debounce=KEY:5s:1m key= tags=a,b headers=k:v
+           result_ttl= id= after=a,b:failure,c:done takes=a:PARAMETER,b order= slots=KEY:2 rate=KEY:10/s
+           limits=USES fair= kept_for=TASK promise in=GROUP step_of=GROUP]
+           | NAME ... | group NAME [name= | more] [open=1h in=GROUP by=TASK] ...
     submit-raw HEX
     open|close SESSION [types=a,b queues=a,b name= key= features]
     claim SESSION [max=1 seq=N queues=a,b slots=N]                seq counts by itself; seq=same repeats
-    complete|fail|release|snooze|cancelled|unstarted NAME [fence=N.M by=SESSION result= error= permanent futile unmet after=] | NAME ...
+    complete|fail|release|snooze|cancelled|unstarted NAME
+           [fence=N.M by=SESSION result= error= permanent futile unmet after=] | NAME ...
     wait NAME [for=a,b:own until=+5s stuck fence=N.M] | NAME ...
     answer NAME [result= | error=] [by=]  ·  answer new NAME [result= | error= by= and what a submit has]
     checkpoint NAME [data= | none] [number=N fence=N.M] | NAME ...     numbers count by themselves
@@ -24,13 +27,17 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     advance due|expires|deadline|timeout|grace|result_ttl|retention|tombstone|operation [limit=500]  ·  keep-bytes N
     form CLUSTER
     names-forget [limit=500]
-    note-set K value=V [ttl=60s] · note-keep K [ttl=60s] · note-remove K... · note-count K MEMBER... [ttl=60s] · notes-expire [limit=500]
-    queue NAME [by=ana paused=yes|no|default reason= max_length= timeout= expires= result_ttl= attempts= finished_keep= dead_keep=
-           concurrency= rate=100/s key_concurrency= key_rate=
+    note-set K value=V [ttl=60s] · note-keep K [ttl=60s] · note-remove K...
+    note-count K MEMBER... [ttl=60s] · notes-expire [limit=500]
+    queue NAME [by=ana paused=yes|no|default reason= max_length= timeout= expires= result_ttl= attempts=
+           finished_keep= dead_keep= concurrency= rate=100/s key_concurrency= key_rate=
            op= OTHER=]                                             default: back to it
-    key-create NAME [id= secret= can=submit,read queues= expires= rate= by=]  ·  key-revoke NAME  ·  key-rotate NAME secret= [keep=]
-    cron NAME [at="0 3 * * *" overlap= misfire= jitter= op= TASK OPTION=]  ·  cron-remove|cron-resume NAME  ·  cron-pause NAME [reason=]
-    cron-run NAME id=TASK  ·  tick|move NAME rev= time=+5s [next=+10s id=TASK missed=]  ·  declare SESSION NAME=EXPRESSION ...
+    key-create NAME [id= secret= can=submit,read queues= expires= rate= by=]
+    key-revoke NAME  ·  key-rotate NAME secret= [keep=]
+    cron NAME [at="0 3 * * *" overlap= misfire= jitter= op= TASK OPTION=]
+    cron-remove|cron-resume NAME  ·  cron-pause NAME [reason=]
+    cron-run NAME id=TASK  ·  tick|move NAME rev= time=+5s [next=+10s id=TASK missed=]
+    declare SESSION NAME=EXPRESSION ...
     limits SESSION NAME=KIND:VALUE ...  ·  limit set|unset|pause|resume NAME [key= to=KIND:VALUE for=]
     acquire NAME limits=USES [number=2]  ·  settle NAME [number=2 used=USES unused pause=NAME for=]
     limited NAME [adopt=USES]                                      USES: NAME[/KEY][:COST],...
@@ -40,7 +47,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     note WHAT [by=]
 
 Not entries: ``show NAME ...``, ``history NAME``, ``counts``, ``names``, ``keys``, ``audit``, ``crons``, ``restart``.
-"""  # noqa: W505 - a table
+"""
 
 from __future__ import annotations
 
@@ -248,9 +255,14 @@ class ScriptParser:
                 job = self.job(names, words)
                 as_of = words.take_ms("as-of")
                 return c.JobBegin(
-                    job.operation, job.verb, job.filter, job.limit, job.delay_ms,
-                    None if as_of is None else self.start_ms + as_of, words.take("by", "ana"),
-                )  # fmt: skip
+                    job.operation,
+                    job.verb,
+                    job.filter,
+                    job.limit,
+                    job.delay_ms,
+                    None if as_of is None else self.start_ms + as_of,
+                    words.take("by", "ana"),
+                )
             case "job-stop":
                 return c.JobStop(ids[0], words.take("by", "ana"))
             case "step":

@@ -18,8 +18,14 @@ if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model
 
 DEFAULTS = {
-    "zone": "UTC", "start_ms": None, "end_ms": None, "misfire": "once", "grace_ms": 60_000, "overlap": "skip", "jitter_ms": 0,
-}  # fmt: skip
+    "zone": "UTC",
+    "start_ms": None,
+    "end_ms": None,
+    "misfire": "once",
+    "grace_ms": 60_000,
+    "overlap": "skip",
+    "jitter_ms": 0,
+}
 
 
 OVERLAPS = ("skip", "queue", "cancel", "allow")
@@ -50,9 +56,20 @@ class Crons:
         existing = self.crons.get(name)
         if existing is None:
             self.crons[name] = {
-                "plan": plan, "by_hand": by_hand, "revision": index, "next": now, "aimed": False, "paused": None, "last": None, "live": [],
-                "was_refused": False, "last_ms": None, "runs": 0, "skipped": 0, "missed": 0,
-            }  # fmt: skip
+                "plan": plan,
+                "by_hand": by_hand,
+                "revision": index,
+                "next": now,
+                "aimed": False,
+                "paused": None,
+                "last": None,
+                "live": [],
+                "was_refused": False,
+                "last_ms": None,
+                "runs": 0,
+                "skipped": 0,
+                "missed": 0,
+            }
         elif (existing["plan"], existing["by_hand"]) != (plan, by_hand):
             from_ = now if existing["next"] is None else min(now, existing["next"] - existing["aimed"])
             existing |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": from_, "aimed": False}

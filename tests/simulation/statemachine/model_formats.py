@@ -16,9 +16,9 @@ COMMANDS = {
     1: "Submit SessionOpen SessionClose Claim Report LeasesExpire SessionsEnd Cancel Advance Retry Purge JobStart "
     "JobStep ClusterForm SettingsSet",
     2: "QueueSet Checkpoint",
-    3: "NamesForget KeyCreate KeyRevoke KeyRotate KeySessionOpen Audited AuditNote ClaimAhead DependentsStep RetryAlone "
-    "SubmitGroups CronSet CronRemove CronPause CronRun CronTick CronMove CronsDeclare SessionDrain JobBegin JobStop "
-    "NotesChange NotesExpire",
+    3: "NamesForget KeyCreate KeyRevoke KeyRotate KeySessionOpen Audited AuditNote ClaimAhead "
+    "DependentsStep RetryAlone SubmitGroups CronSet CronRemove CronPause CronRun CronTick CronMove CronsDeclare "
+    "SessionDrain JobBegin JobStop NotesChange NotesExpire",
     4: "Remember Settle RunAgain",
     5: "FormatRaise Resolve SubmitScoped Signal",
     6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle "

@@ -118,9 +118,12 @@ class Hooks:
         due = self.due.pop(id)
         template, watched = parse(due.template), str(UUID(bytes=due.watched))
         spec = template._replace(
-            id=id, payload=b'{"id":"%s"}' % watched.encode(), content_type="application/json",
-            headers=tuple(sorted((*template.headers, ("tq-hook", watched)))), order_key=f"tq-hook:{watched}",
-        )  # fmt: skip
+            id=id,
+            payload=b'{"id":"%s"}' % watched.encode(),
+            content_type="application/json",
+            headers=tuple(sorted((*template.headers, ("tq-hook", watched)))),
+            order_key=f"tq-hook:{watched}",
+        )
         self.model.create(spec, encode(spec))
         task = self.model.tasks[id]
         task.is_hook, task.watched, task.expires = True, due.watched, None

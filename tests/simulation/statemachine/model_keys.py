@@ -44,11 +44,18 @@ class Keys:
         if command.queues and "admin" in command.permissions:
             return InvalidRequest("")
         requested = {
-            "id": command.key, "name": command.name, "permissions": command.permissions, "queues": command.queues,
-            "rate": command.rate, "by": command.by, "created_ms": now, "ended_ms": None, "revoked": False,
+            "id": command.key,
+            "name": command.name,
+            "permissions": command.permissions,
+            "queues": command.queues,
+            "rate": command.rate,
+            "by": command.by,
+            "created_ms": now,
+            "ended_ms": None,
+            "revoked": False,
             "expires_ms": None if command.expires_in_ms is None else now + command.expires_in_ms,
             "secrets": [(command.secret, None)],
-        }  # fmt: skip
+        }
         existing = self.keys.get(command.key)
         if existing is not None:
             if existing["ended_ms"] is not None:

@@ -81,10 +81,31 @@ class LogGenerator:
                 [], [99], None, [1], [17], [18, b"x"], [4, b"short", 1, [], 1], [9, 10, 1, 0], [16, 1, 2, 3, 4]
             )
         make: Callable[[], list[Any]] = self.pick(
-            self.submit, self.submit, self.submit, self.submit, self.open, self.claim, self.claim, self.claim, self.claim, self.report,
-            self.report, self.report, self.lease, self.end_session, self.cancel, self.advance, self.advance, self.retry_or_purge, self.retry_or_purge, self.job,
-            self.step, self.queue, self.checkpoint, self.settings,
-        )  # fmt: skip
+            self.submit,
+            self.submit,
+            self.submit,
+            self.submit,
+            self.open,
+            self.claim,
+            self.claim,
+            self.claim,
+            self.claim,
+            self.report,
+            self.report,
+            self.report,
+            self.lease,
+            self.end_session,
+            self.cancel,
+            self.advance,
+            self.advance,
+            self.retry_or_purge,
+            self.retry_or_purge,
+            self.job,
+            self.step,
+            self.queue,
+            self.checkpoint,
+            self.settings,
+        )
         return make()
 
     def submit(self) -> list[Any]:

@@ -40,10 +40,36 @@ class WorkflowLogGenerator(LogGenerator):
 
     def command(self) -> Any:
         return self.pick(
-            self.submit, self.submit, self.submit_groups, self.submit_groups, self.submit_groups, self.extend_group, self.open, self.claim, self.claim, self.claim,
-            self.claim, self.report, self.report, self.report, self.report, self.delegate, self.delegate, self.lease, self.cancel,
-            self.advance, self.advance, self.advance, self.retry_or_purge, self.retry_or_purge, self.job, self.step, self.settings, self.queue, self.dependents_step,
-        )()  # fmt: skip
+            self.submit,
+            self.submit,
+            self.submit_groups,
+            self.submit_groups,
+            self.submit_groups,
+            self.extend_group,
+            self.open,
+            self.claim,
+            self.claim,
+            self.claim,
+            self.claim,
+            self.report,
+            self.report,
+            self.report,
+            self.report,
+            self.delegate,
+            self.delegate,
+            self.lease,
+            self.cancel,
+            self.advance,
+            self.advance,
+            self.advance,
+            self.retry_or_purge,
+            self.retry_or_purge,
+            self.job,
+            self.step,
+            self.settings,
+            self.queue,
+            self.dependents_step,
+        )()
 
     # ---- tasks and groups -----------------------------------------------------------------------------
 

@@ -81,7 +81,8 @@ class Printer:
                     more = f" looked={answer['looked']} asked={answer['asked']} by={answer['by']}"
                     more += f" end={answer['end']}" if finished else ""
                 return [
-                    f"job {id_name(operation)} {JOB_OPERATIONS[verb]} done={done} matched={matched} finished={finished}{more}"
+                    f"job {id_name(operation)} {JOB_OPERATIONS[verb]} done={done} matched={matched} "
+                    f"finished={finished}{more}"
                 ]
             case c.QueueSet():
                 shown = [f"{name}={value}" for name, value in self.settings(answer).items() if value is not None]
@@ -186,7 +187,8 @@ class Printer:
             case "audit":
                 rows, _ = audit.read_page(self.harness.store.txn, self.harness.time_ms)
                 return [
-                    f"{format_time(row['time_ms'])} {row['by']} {row['address']} {row['what']} {row['facts']} {row['outcome'] or 'done'}"
+                    f"{format_time(row['time_ms'])} {row['by']} {row['address']} {row['what']} {row['facts']} "
+                    f"{row['outcome'] or 'done'}"
                     for row in rows
                 ] or ["none"]
             case "crons":

@@ -272,11 +272,16 @@ def test_oversized_result_is_rejected_without_effect() -> None:
 # ---- apply never raises on user input ------------------------------------------------------------------
 
 odd = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.text(max_size=4) | st.binary(max_size=17)
-    | st.just(number_id(1)) | st.sampled_from([0, 1, 2, 3, 4, 5, 1_024]),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**63)
+    | st.text(max_size=4)
+    | st.binary(max_size=17)
+    | st.just(number_id(1))
+    | st.sampled_from([0, 1, 2, 3, 4, 5, 1_024]),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=2), inner, max_size=2),
     max_leaves=8,
-)  # fmt: skip
+)
 
 
 SETTINGS = ("paused", "reason", "max_length", "retry", "timeout_ms", "dead_keep_ms", "rate")

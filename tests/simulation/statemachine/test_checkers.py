@@ -56,43 +56,68 @@ def publish_repeated_record(ctx, command):
 
 
 MUTATIONS = {
-    "a slot is given twice": ("exceeded", [DECLARED, "submit a limits=slots | b limits=slots; claim w max=2"], ALWAYS_OPEN),
-    "a rate is exceeded": ("exceeded", [DECLARED, "submit a limits=calls | b limits=calls; claim w max=2"], ALWAYS_OPEN),
+    "a slot is given twice": (
+        "exceeded",
+        [DECLARED, "submit a limits=slots | b limits=slots; claim w max=2"],
+        ALWAYS_OPEN,
+    ),
+    "a rate is exceeded": (
+        "exceeded",
+        [DECLARED, "submit a limits=calls | b limits=calls; claim w max=2"],
+        ALWAYS_OPEN,
+    ),
     "a quota is exceeded by a step": (
-        "exceeded", [DECLARED, "submit a limits=daily; claim w; acquire a limits=daily"], ALWAYS_OPEN,
+        "exceeded",
+        [DECLARED, "submit a limits=daily; claim w; acquire a limits=daily"],
+        ALWAYS_OPEN,
     ),
     "a pause is ignored": (
-        "exceeded", [DECLARED, "limit pause calls for=1s; submit a limits=calls; claim w"], ALWAYS_OPEN,
+        "exceeded",
+        [DECLARED, "limit pause calls for=1s; submit a limits=calls; claim w"],
+        ALWAYS_OPEN,
     ),
     "a crash loses a slot": (
-        "slot", [DECLARED, "submit a; claim w; acquire a limits=slots; leases-expire a"],
+        "slot",
+        [DECLARED, "submit a; claim w; acquire a limits=slots; leases-expire a"],
         (charges, "end_lease", lambda *_: None),
     ),
     "a batch is too large": (
-        "batch", [BATCH], (gather, "gather", lambda txn, key, rule: _gather(txn, key, rule._replace(size=3))),
+        "batch",
+        [BATCH],
+        (gather, "gather", lambda txn, key, rule: _gather(txn, key, rule._replace(size=3))),
     ),
     "a shared failure kills its items": (
-        "batch", [BATCH, "fail a permanent shared"], (halving, "can_halve", lambda _task: False),
+        "batch",
+        [BATCH, "fail a permanent shared"],
+        (halving, "can_halve", lambda _task: False),
     ),
     "an item gets another result": (
-        "batch", [BATCH, "complete a"],
+        "batch",
+        [BATCH, "complete a"],
         (report, "to_completed", lambda ctx, task, event, _result: _to_completed(ctx, task, event, ["t", b"other"])),
     ),
     "a hook is not triggered": ("hook", [HOOKED, "advance hook"], (trigger, "find_template", lambda *_: None)),
     "a hook is not submitted": ("hook", [HOOKED, "advance hook"], (hook_submit, "submit_hook", lambda *_: True)),
     "a watched task is purged early": (
-        "hook", [HOOKED, "advance hook; purge a"], (inputs, "find_direct_blocker", lambda *_: None),
+        "hook",
+        [HOOKED, "advance hook; purge a"],
+        (inputs, "find_direct_blocker", lambda *_: None),
     ),
     "a stale attempt sets a value": (
-        "value", [CLAIMED, "leases-expire a; set a value=stage"], (values, "_set_value", write_unfenced),
+        "value",
+        [CLAIMED, "leases-expire a; set a value=stage"],
+        (values, "_set_value", write_unfenced),
     ),
     "a delayed write replaces a newer one": (
-        "value", [CLAIMED, "set a value=stage number=2; set a value=stage number=1"],
-        (values, "read_directory", lambda txn, task, read=values.read_directory: [
-            entry._replace(number=0) for entry in read(txn, task)
-        ]),
+        "value",
+        [CLAIMED, "set a value=stage number=2; set a value=stage number=1"],
+        (
+            values,
+            "read_directory",
+            lambda txn, task, read=values.read_directory: [entry._replace(number=0) for entry in read(txn, task)],
+        ),
     ),
-}  # fmt: skip
+}
 
 
 def commands(lines, reader):

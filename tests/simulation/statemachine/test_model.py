@@ -168,9 +168,11 @@ def undos(draw: st.DrawFn) -> bytes:
 @st.composite
 def promises(draw: st.DrawFn) -> bytes:
     fields = {
-        "expires_in_ms": draw(optional_durations), "deadline_ms": draw(optional_durations),
-        "kept_for": draw(st.none() | ids), "result_ttl_ms": draw(st.sampled_from([86_400_000, 5_000])),
-    }  # fmt: skip
+        "expires_in_ms": draw(optional_durations),
+        "deadline_ms": draw(optional_durations),
+        "kept_for": draw(st.none() | ids),
+        "result_ttl_ms": draw(st.sampled_from([86_400_000, 5_000])),
+    }
     id, queue = draw(st.sampled_from(PROMISES)), draw(st.sampled_from(["default", "default", "q2"]))
     return task_spec.encode(task_spec.Spec(id, "ask", b"", queue, promise=True, **fields))
 
@@ -332,13 +334,18 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.granted)
     @rule(
         rows=st.lists(
-            st.tuples(st.integers(0, 9), st.sampled_from([0, 0, 0, -1, 1]), st.sampled_from([b"", b"one"]),
-                      st.none() | st.none() | undos() | st.just(b""), st.booleans()),
+            st.tuples(
+                st.integers(0, 9),
+                st.sampled_from([0, 0, 0, -1, 1]),
+                st.sampled_from([b"", b"one"]),
+                st.none() | st.none() | undos() | st.just(b""),
+                st.booleans(),
+            ),
             min_size=1,
             max_size=3,
         ),
         alone=st.booleans(),
-    )  # fmt: skip
+    )
     def append_step(self, rows: list[tuple[int, int, bytes, bytes | None, bool]], alone: bool) -> None:
         items: list[list[object]] = []
         for back, step, row, undo, further in rows:
@@ -538,9 +545,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.issue(c.QueueSet(own, queue, "ana", [["paused", False], ["max_length", None], ["rate", None]]), alone)
 
     @rule(
-        what=st.sampled_from(c.NoteAction), key=st.sampled_from(["a", "b"]), body=st.sampled_from(["x", "y", "z"]),
-        ttl=st.sampled_from([0, 1_000, 60_000]), rank=st.sampled_from([None, 0, 1, 2]), alone=st.booleans(),
-    )  # fmt: skip
+        what=st.sampled_from(c.NoteAction),
+        key=st.sampled_from(["a", "b"]),
+        body=st.sampled_from(["x", "y", "z"]),
+        ttl=st.sampled_from([0, 1_000, 60_000]),
+        rank=st.sampled_from([None, 0, 1, 2]),
+        alone=st.booleans(),
+    )
     def notes_change(self, what: c.NoteAction, key: str, body: str, ttl: int, rank: int | None, alone: bool) -> None:
         value = {c.NoteAction.SET: body.encode(), c.NoteAction.COUNT: body}.get(what)
         ranked = [rank] if what is c.NoteAction.SET and rank is not None else []
@@ -592,14 +603,17 @@ class MachineAgainstModel(RuleBasedStateMachine):
         edges = st.tuples(st.sampled_from(candidates), st.sampled_from([0, 0, 0, 1, 2]))
         batch = [
             task_spec.Spec(
-                id=name.ljust(16, b"\0"), type=TYPES[0], payload=b"",
-                delay_ms=data.draw(st.sampled_from([0, 0, 1_000])), expires_in_ms=data.draw(optional_durations),
+                id=name.ljust(16, b"\0"),
+                type=TYPES[0],
+                payload=b"",
+                delay_ms=data.draw(st.sampled_from([0, 0, 1_000])),
+                expires_in_ms=data.draw(optional_durations),
                 unique=data.draw(st.sampled_from([None, None, ("u", 1)])),
                 idempotency_key=data.draw(st.sampled_from([None, None, "m", "n"])),
                 depends_on=tuple(sorted(data.draw(st.lists(edges, min_size=1, max_size=3, unique=True)))),
             )
             for name in new
-        ]  # fmt: skip
+        ]
         batch = [
             task._replace(inputs=tuple((id, "x") for id, _ in task.depends_on[: data.draw(st.integers(0, 2))]))
             for task in batch
@@ -629,15 +643,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
         edges = st.tuples(st.sampled_from(candidates), st.sampled_from([0, 0, 0, 1, 2])) if candidates else st.nothing()
         ids = [*new, *(draw(st.lists(st.sampled_from(again), max_size=2, unique=True)) if again else [])]
         batch = [
-            model.tasks[id].spec if id in model.tasks else task_spec.Spec(
-                id=id, type=TYPES[0], payload=b"", queue=draw(st.sampled_from(QUEUES[:2])),
+            model.tasks[id].spec
+            if id in model.tasks
+            else task_spec.Spec(
+                id=id,
+                type=TYPES[0],
+                payload=b"",
+                queue=draw(st.sampled_from(QUEUES[:2])),
                 unique=draw(st.sampled_from([None, None, None, ("u", 1)])),
                 idempotency_key=draw(st.sampled_from([None, None, "m", "n"])),
                 retry=task_spec.Retry(1),
                 depends_on=tuple(sorted(draw(st.lists(edges, max_size=2, unique=True)))),
             )
             for id in ids
-        ]  # fmt: skip
+        ]
         for id in [*ids, *fresh]:
             if rows and draw(st.integers(0, 4)):
                 home = draw(st.sampled_from(rows))

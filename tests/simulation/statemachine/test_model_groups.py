@@ -40,10 +40,16 @@ class GroupCommandGenerator:
         edges = {(id, self.random.choice([0, 0, 0, 1, 2])) for id in known if self.one_in(max(2, len(known)))}
         is_debounced = not edges and self.one_in(4)
         return task_spec.Spec(
-            id=self.new_id("t"), type="echo", payload=b"", queue=self.random.choice(["q1", "q1", "q2"]), retry=task_spec.Retry(1),
-            unique=("u", 1) if self.one_in(12) and not is_debounced else None, debounce=("d", 5_000, 0) if is_debounced else None, idempotency_key=f"k{self.id_count}" if self.one_in(6) else None,
+            id=self.new_id("t"),
+            type="echo",
+            payload=b"",
+            queue=self.random.choice(["q1", "q1", "q2"]),
+            retry=task_spec.Retry(1),
+            unique=("u", 1) if self.one_in(12) and not is_debounced else None,
+            debounce=("d", 5_000, 0) if is_debounced else None,
+            idempotency_key=f"k{self.id_count}" if self.one_in(6) else None,
             depends_on=tuple(sorted(edges)),
-        )  # fmt: skip
+        )
 
     # ---- commands ----------------------------------------------------------------------------------
 
@@ -153,8 +159,17 @@ class GroupCommandGenerator:
 
     def entry(self) -> None:
         makes = [
-            self.submit, self.grow, self.again, self.claim, self.claim, self.report, self.report, self.report, self.act, self.advance
-        ]  # fmt: skip
+            self.submit,
+            self.grow,
+            self.again,
+            self.claim,
+            self.claim,
+            self.report,
+            self.report,
+            self.report,
+            self.act,
+            self.advance,
+        ]
         self.pair.apply([self.random.choice(makes)() for _ in range(self.random.choice([1, 1, 2]))])
         if self.one_in(20):
             self.pair.restart()

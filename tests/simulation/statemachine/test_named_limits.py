@@ -142,9 +142,11 @@ class Generator:
         spec = Spec(self.new_id(), pick(TYPES), b"", pick(QUEUES), pick([1, 1, 2]), delay_ms=pick([0, 0, 300]))
         concurrency_key = pick([None] * 5 + [("k", 0)])
         return spec._replace(
-            limits=pick([(), *[self.uses(1 if concurrency_key else 2)] * 2]), order_key=pick([None] * 5 + ["o"]),
-            concurrency_key=concurrency_key, fair_key=pick([None, "f", "g"]) if spec.queue == "a" else None,
-        )  # fmt: skip
+            limits=pick([(), *[self.uses(1 if concurrency_key else 2)] * 2]),
+            order_key=pick([None] * 5 + ["o"]),
+            concurrency_key=concurrency_key,
+            fair_key=pick([None, "f", "g"]) if spec.queue == "a" else None,
+        )
 
     def commands(self, now_ms):
         pick, tasks = self.random.choice, [task for task in self.nodes.tasks() if task.state not in FINAL_STATES]
@@ -164,11 +166,19 @@ class Generator:
             task.id, task.fence, pick([0, 1, number]), [[pick(NAMES), 3]], pick([False, True]), pause
         )
         wait = [[[pick(tasks).id, False]], pick([None, now_ms + 500]), True, [], ["s"]]
-        outcome, body = pick([
-            (Outcome.COMPLETE, ["", b""]), (Outcome.COMPLETE, ["", b""]), (Outcome.FAIL, [["E", "m", ""], False, 100]),
-            (Outcome.SNOOZE, 100), (Outcome.UNSTARTED, None), (Outcome.RELEASE, None), (Outcome.CONTINUE, ["a/b", b""]),
-            (Outcome.WAIT, [[], now_ms + 200, True]), (Outcome.LIMITED, [uses_to_wire(self.uses(1)), None]),
-        ])  # fmt: skip
+        outcome, body = pick(
+            [
+                (Outcome.COMPLETE, ["", b""]),
+                (Outcome.COMPLETE, ["", b""]),
+                (Outcome.FAIL, [["E", "m", ""], False, 100]),
+                (Outcome.SNOOZE, 100),
+                (Outcome.UNSTARTED, None),
+                (Outcome.RELEASE, None),
+                (Outcome.CONTINUE, ["a/b", b""]),
+                (Outcome.WAIT, [[], now_ms + 200, True]),
+                (Outcome.LIMITED, [uses_to_wire(self.uses(1)), None]),
+            ]
+        )
         report = c.Report(task.session, [[task.id, task.fence, int(outcome), body]], 0)
         limited = c.Report(task.session, [[task.id, task.fence, int(Outcome.LIMITED), [[], pick([None, wait])]]], 0)
         settle = c.LimitsSettle([settlement.to_wire()])
@@ -177,17 +187,23 @@ class Generator:
     def _disturb(self, task):
         pick, name, session = self.random.choice, self.random.choice(list(VALUES)), self.random.choice(SESSIONS)
         kind, texts = VALUES[name]
-        return pick([
-            [c.LimitChange(name, pick(["set", "unset", "pause", "resume"]), pick(KEYS), kind, pick(texts), 700)],
-            [c.LimitChange(name, "set", pick(KEYS), kind, pick(texts))],
-            [c.Cancel([task.id], 0)],
-            [c.Cancel([task.id], 0), c.Retry(self.new_id(), [task.id])],
-            [c.Signal(self.new_id(), task.id, "s", "", b"")],
-            [c.LeasesExpire([[task.id, task.fence]])],
-            [c.SessionsEnd([session]), *self.open(session)],
-            [c.QueueSet(self.new_id(), pick(QUEUES), "me", [["paused", pick([True, False, False])]])],
-            [c.QueueSet(self.new_id(), pick(QUEUES), "me", [["wait_max_ms", 200], ["key_concurrency", pick([1, 2])]])],
-        ])  # fmt: skip
+        return pick(
+            [
+                [c.LimitChange(name, pick(["set", "unset", "pause", "resume"]), pick(KEYS), kind, pick(texts), 700)],
+                [c.LimitChange(name, "set", pick(KEYS), kind, pick(texts))],
+                [c.Cancel([task.id], 0)],
+                [c.Cancel([task.id], 0), c.Retry(self.new_id(), [task.id])],
+                [c.Signal(self.new_id(), task.id, "s", "", b"")],
+                [c.LeasesExpire([[task.id, task.fence]])],
+                [c.SessionsEnd([session]), *self.open(session)],
+                [c.QueueSet(self.new_id(), pick(QUEUES), "me", [["paused", pick([True, False, False])]])],
+                [
+                    c.QueueSet(
+                        self.new_id(), pick(QUEUES), "me", [["wait_max_ms", 200], ["key_concurrency", pick([1, 2])]]
+                    )
+                ],
+            ]
+        )
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -26,7 +26,8 @@ if verb == "apply":
         (here / f"{{document['kind']}}.yaml").write_text(yaml.safe_dump(document))
 if verb == "exec" and "tq-restore" in rest:
     pod = yaml.safe_load((here / "Pod.yaml").read_text())["spec"]
-    places = {{"/etc/tq": str(here / "cluster/tq-0.tq"), "/var/lib/tq": str(here / pod["volumes"][0]["persistentVolumeClaim"]["claimName"])}}
+    places = {{"/etc/tq": str(here / "cluster/tq-0.tq"), \
+"/var/lib/tq": str(here / pod["volumes"][0]["persistentVolumeClaim"]["claimName"])}}
     def local(text):
         for there, place in places.items():
             text = text.replace(there, place)

@@ -49,7 +49,8 @@ def test_units_stop_gracefully(machine: Machines) -> None:
 
 def test_watchdog_restarts_frozen_broker(machine: Machines) -> None:
     machine.run(
-        f"mkdir -p $(dirname {WATCHDOG_OVERRIDE}) && printf '[Service]\nWatchdogSec=4\n' > {WATCHDOG_OVERRIDE} && systemctl daemon-reload"
+        f"mkdir -p $(dirname {WATCHDOG_OVERRIDE}) && printf '[Service]\nWatchdogSec=4\n"
+        f"' > {WATCHDOG_OVERRIDE} && systemctl daemon-reload"
     )
     machine.run("systemctl restart tq-broker")
     pid = machine.show("MainPID")

@@ -42,7 +42,8 @@ except StorageFailed as error:
             use()
         except StorageFailed:
             pass
-    assert not any('"index"' in line for line in host.lines[recorded_count:]), "something was acknowledged after the disk was full"
+    assert not any('"index"' in line for line in host.lines[recorded_count:]), \
+"something was acknowledged after the disk was full"
     print(error, file=sys.stderr)
     sys.exit(7)
 """

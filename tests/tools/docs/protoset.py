@@ -139,9 +139,15 @@ def records_of(hint: Any) -> list[type]:
 # ---- fields that are missing ---------------------------------------------------------------------------------
 
 TYPES = {
-    "string": "string", "number": "double", "integer": "uint32", "boolean": "bool",
-    str: "string", float: "double", int: "uint32", bool: "bool",
-}  # fmt: skip
+    "string": "string",
+    "number": "double",
+    "integer": "uint32",
+    "boolean": "bool",
+    str: "string",
+    float: "double",
+    int: "uint32",
+    bool: "bool",
+}
 
 
 def type_of(expected: Any) -> str:

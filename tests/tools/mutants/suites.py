@@ -113,9 +113,14 @@ def _run(copy: Path, command: list[str], *, timeout_s: float | None) -> subproce
     """Run ``python -m command`` in the copy. Returns None on a timeout."""
     try:
         return subprocess.run(
-            [sys.executable, "-m", *command], cwd=copy, env={**os.environ, "PYTHONPATH": str(copy)}, text=True,
-            capture_output=True, check=False, timeout=timeout_s,
-        )  # fmt: skip
+            [sys.executable, "-m", *command],
+            cwd=copy,
+            env={**os.environ, "PYTHONPATH": str(copy)},
+            text=True,
+            capture_output=True,
+            check=False,
+            timeout=timeout_s,
+        )
     except subprocess.TimeoutExpired:
         return None
 

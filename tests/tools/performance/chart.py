@@ -26,7 +26,10 @@ def draw(curves: Curves) -> Iterator[str]:
     def y(started: float) -> int:
         return round(BOTTOM - (BOTTOM - TOP) * started / started_max)
 
-    yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" font-family="sans-serif">'
+    yield (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" '
+        'font-family="sans-serif">'
+    )
     yield '<rect width="100%" height="100%" fill="white"/>'
     yield _label("Tasks started per second", 12, TOP - 22, "start")
     yield _label("Tasks offered per second", x(offered_max / 2), BOTTOM + 42, "middle")
@@ -42,7 +45,10 @@ def draw(curves: Curves) -> Iterator[str]:
             for pick in (min, statistics.median, max)
         )
         yield f'<path d="M{" ".join(lows + highs[::-1])}Z" fill="{color}" opacity="0.15"/>'
-        yield f'<path d="M{" ".join(medians)}" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>'
+        yield (
+            f'<path d="M{" ".join(medians)}" fill="none" stroke="{color}" stroke-width="2" '
+            f'stroke-dasharray="{dashes}"/>'
+        )
         yield _label(name, RIGHT + 8, y(statistics.median(started[offered_max])) + 4, "start", color)
     yield "</svg>"
 

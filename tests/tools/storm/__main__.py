@@ -85,9 +85,16 @@ class Storm:
             for name in ("survivor", "victim"):
                 client.submit_many([TaskSpec(type=HOLD, payload=b"", queue=name)])
                 self.real_workers[name] = self._sandbox.worker(
-                    addresses, "fleet", "--queues", name, "--concurrency", "2",
-                    name=name, path=[*path, FLEET.parent], environ=environ,
-                )  # fmt: skip
+                    addresses,
+                    "fleet",
+                    "--queues",
+                    name,
+                    "--concurrency",
+                    "2",
+                    name=name,
+                    path=[*path, FLEET.parent],
+                    environ=environ,
+                )
             if ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE:
                 (self._sandbox.folder / "openssl.cnf").write_text(OPENSSL_CONF)
                 environ = {**environ, "OPENSSL_CONF": str(self._sandbox.folder / "openssl.cnf")}

@@ -49,7 +49,8 @@ MUTANTS = (
                 "            size,\n"
                 "            make_responder(requester, rid, reply),\n"
                 "        )\n",
-                "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, lambda result, index: None)\n"
+                "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, lambda result, "
+                "index: None)\n"
                 "        requester.send(reply([0] * len(specs), 1))\n",
             ),
         ),
@@ -297,9 +298,9 @@ MUTANTS = (
         "any submission with an existing ID counts as a duplicate",
         (
             (
-                "tq/statemachine/tasks/submit.py",
-                "        return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]\n",
-                "        return True\n",
+                "tq/statemachine/tasks/repeats.py",
+                "return stored == raw or has_same_content(",
+                "return True or has_same_content(",
             ),
         ),
     ),

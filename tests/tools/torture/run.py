@@ -112,8 +112,9 @@ class Report:
         yield f"answers: {_format_counts(self.answers)}"
         yield f"crashes counted by the broker: {self.crashes} · highest fence {self.fence_floor}"
         yield (
-            f"longest call {self.call_seconds_max:.1f} s, with all addresses configured {self.call_seconds_max_all:.1f} s · "
-            f"recovered {self.healed_seconds_max:.1f} s after the faults"
+            f"longest call {self.call_seconds_max:.1f} s, "
+            f"with all addresses configured {self.call_seconds_max_all:.1f} s · recovered "
+            f"{self.healed_seconds_max:.1f} s after the faults"
         )
         if self.state:
             yield f"{self.state} · {self.snapshots} snapshots installed"

@@ -87,9 +87,18 @@ class DurableTaskRig:
         self.attempt += 1
         self.is_dead = False
         context = self.context = Context(
-            TASK_ID, "t", "q", self.attempt, 0, self.attempt, None, {}, None, self,
+            TASK_ID,
+            "t",
+            "q",
+            self.attempt,
+            0,
+            self.attempt,
+            None,
+            {},
+            None,
+            self,
             remembered=[self.now, list(self.rows), None] if self.rows else None,
-        )  # fmt: skip
+        )
         executor: Any = {"trio": "async", "asyncio": "asyncio", "thread": "thread"}[self.loop]
         handler = Handler("t", make_handler(self.definition), executor, "", reads_pages=True)
         if self.loop == "thread":

@@ -185,8 +185,11 @@ def test_executor_is_chosen_from_the_options(app: App) -> None:
     app.task(name="trio")(fetch)
     app.task(name="asyncio", runtime="asyncio")(fetch)
     assert {handler.type: handler.executor for handler in app.handlers} == {
-        "thread": "thread", "process": "process", "trio": "async", "asyncio": "asyncio",
-    }  # fmt: skip
+        "thread": "thread",
+        "process": "process",
+        "trio": "async",
+        "asyncio": "asyncio",
+    }
     assert app.tasks["trio"].definition.is_async
     with pytest.raises(TypeError):
         app.tasks["x"] = app.tasks["trio"]  # type: ignore[index]

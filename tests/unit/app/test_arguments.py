@@ -39,14 +39,37 @@ def nothing() -> Any:
 
 
 CALLS: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]] = [
-    (plain, ("a",), {}), (plain, ("a", "b"), {}), (plain, (), {"to": "a"}), (plain, ("a",), {"body": "b"}), (plain, (), {}),
-    (plain, ("a", "b", "c"), {}), (plain, ("a",), {"to": "b"}), (plain, ("a",), {"cc": "b"}), (plain, (), {"body": "b"}),
-    (named, ("a",), {"bcc": "b"}), (named, ("a",), {}), (named, ("a", "b"), {"bcc": "c"}), (named, ("a",), {"bcc": "b", "cc": "c"}),
-    (placed, (1,), {}), (placed, (1, 5), {}), (placed, (1, 5, 6), {}), (placed, (1,), {"c": 7}), (placed, (), {"a": 1}), (placed, (1,), {"b": 1}),
-    (rest, (1,), {}), (rest, (1, 2, 3, 4), {"flag": True, "x": 1}), (rest, (1,), {"y": 1}), (rest, (), {"a": 1, "z": 2}), (rest, (1, 2), {"a": 3}),
-    (odd, (1, 2), {}), (odd, (1, 2, 3), {"kwargs": 4, "self": 5, "args": 6}), (odd, (1,), {}),
-    (nothing, (), {}), (nothing, (1,), {}), (nothing, (), {"a": 1}),
-]  # fmt: skip
+    (plain, ("a",), {}),
+    (plain, ("a", "b"), {}),
+    (plain, (), {"to": "a"}),
+    (plain, ("a",), {"body": "b"}),
+    (plain, (), {}),
+    (plain, ("a", "b", "c"), {}),
+    (plain, ("a",), {"to": "b"}),
+    (plain, ("a",), {"cc": "b"}),
+    (plain, (), {"body": "b"}),
+    (named, ("a",), {"bcc": "b"}),
+    (named, ("a",), {}),
+    (named, ("a", "b"), {"bcc": "c"}),
+    (named, ("a",), {"bcc": "b", "cc": "c"}),
+    (placed, (1,), {}),
+    (placed, (1, 5), {}),
+    (placed, (1, 5, 6), {}),
+    (placed, (1,), {"c": 7}),
+    (placed, (), {"a": 1}),
+    (placed, (1,), {"b": 1}),
+    (rest, (1,), {}),
+    (rest, (1, 2, 3, 4), {"flag": True, "x": 1}),
+    (rest, (1,), {"y": 1}),
+    (rest, (), {"a": 1, "z": 2}),
+    (rest, (1, 2), {"a": 3}),
+    (odd, (1, 2), {}),
+    (odd, (1, 2, 3), {"kwargs": 4, "self": 5, "args": 6}),
+    (odd, (1,), {}),
+    (nothing, (), {}),
+    (nothing, (1,), {}),
+    (nothing, (), {"a": 1}),
+]
 
 
 @pytest.mark.parametrize(("function", "args", "kwargs"), CALLS)

@@ -117,8 +117,10 @@ def test_expired_task_raises_task_expired(app: App) -> None:
 
 def test_results_of_undeclared_tasks_are_decoded(app: App) -> None:
     for content_type, data, value in (
-        ("application/json", b"[1]", [1]), ("application/octet-stream", b"\xff", b"\xff"), ("", b"", None),
-    ):  # fmt: skip
+        ("application/json", b"[1]", [1]),
+        ("application/octet-stream", b"\xff", b"\xff"),
+        ("", b"", None),
+    ):
         handle, info = handle_of(app, state="completed", result=data, result_content_type=content_type)
         assert handle._extract_result(info) == value
 

@@ -134,8 +134,11 @@ def test_pause_stops_other_tasks_and_doubles_for_its_own(runtime):
         job.submit("other")
         handle.result()
     assert list(zip(order[1:], starts.gaps, strict=True)) == [
-        ("unlucky", 10), ("other", 10), ("unlucky", 10), ("unlucky", 40)
-    ]  # fmt: skip
+        ("unlucky", 10),
+        ("other", 10),
+        ("unlucky", 10),
+        ("unlucky", 40),
+    ]
 
 
 @pytest.mark.parametrize(("units", "charged"), [(np.int64(90), 90), (None, 10), ("90", 10), (-1, 10), (np.ones(2), 10)])

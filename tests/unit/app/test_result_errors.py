@@ -48,14 +48,22 @@ def test_task_failed_includes_all_details() -> None:
     )
     assert '  File "mail.py", line 3, in send' in text
     assert error.detail == {
-        "id": "0192", "type": "mail.send", "state": "dead", "reason": "failed",
-        "error_type": "ValueError", "error_message": "no such mailbox", "traceback": TRACE,
-    }  # fmt: skip
+        "id": "0192",
+        "type": "mail.send",
+        "state": "dead",
+        "reason": "failed",
+        "error_type": "ValueError",
+        "error_message": "no such mailbox",
+        "traceback": TRACE,
+    }
     remote = error.remote
     assert isinstance(remote, RemoteError)
     assert (remote.type, remote.message, remote.traceback, str(remote)) == (
-        "ValueError", "no such mailbox", TRACE, "ValueError: no such mailbox",
-    )  # fmt: skip
+        "ValueError",
+        "no such mailbox",
+        TRACE,
+        "ValueError: no such mailbox",
+    )
 
 
 def test_task_failed_without_a_handler_error() -> None:

@@ -62,16 +62,33 @@ def test_submission_options_override_declared_ones(app: App) -> None:
         result_ttl=60,
     )(send)
     assert declared.spec("a") == TaskSpec(
-        declared.name, b'{"to":"a"}', queue="mail", priority=225, retry=Retry(max_attempts=8), timeout=30, tags=("a",),
-        headers={"h": "1", "i": "1"}, result_ttl=60, content_type="application/json",
-    )  # fmt: skip
+        declared.name,
+        b'{"to":"a"}',
+        queue="mail",
+        priority=225,
+        retry=Retry(max_attempts=8),
+        timeout=30,
+        tags=("a",),
+        headers={"h": "1", "i": "1"},
+        result_ttl=60,
+        content_type="application/json",
+    )
     bound = declared.options(
         delay=60, priority=210, timeout=None, headers={"i": "2"}, id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
     )
     assert bound.spec("a") == TaskSpec(
-        declared.name, b'{"to":"a"}', queue="mail", priority=210, retry=Retry(max_attempts=8), tags=("a",), delay=60,
-        headers={"h": "1", "i": "2"}, result_ttl=60, content_type="application/json", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90",
-    )  # fmt: skip
+        declared.name,
+        b'{"to":"a"}',
+        queue="mail",
+        priority=210,
+        retry=Retry(max_attempts=8),
+        tags=("a",),
+        delay=60,
+        headers={"h": "1", "i": "2"},
+        result_ttl=60,
+        content_type="application/json",
+        id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90",
+    )
     assert declared.spec("a").delay is None
     assert bound.options(delay=1).spec("a").delay == 1
     handle = bound.submit("a")

@@ -48,8 +48,9 @@ def test_stdout_contains_only_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["--json", "F", "L"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert [(line["scenario"], line["value"], line["kept"]) for line in document["lines"]] == [
-        ("F", 12_345, True), ("L", None, None),
-    ]  # fmt: skip
+        ("F", 12_345, True),
+        ("L", None, None),
+    ]
 
 
 def test_output_is_written_between_the_markers(tmp_path: Path) -> None:

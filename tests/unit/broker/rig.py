@@ -147,14 +147,27 @@ class BrokerRig:
         self.disk.lock()
         self.sync = DelayedSync() if self.has_late_sync else InlineSync(self.clock)
         self.node = Node(
-            node_id="n1", peers=[], disk=self.disk, clock=self.clock, random=self.random.fork(), sync=self.sync,
-            applied_index=self.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
+            node_id="n1",
+            peers=[],
+            disk=self.disk,
+            clock=self.clock,
+            random=self.random.fork(),
+            sync=self.sync,
+            applied_index=self.store.checkpointed_index,
+            election_ms=(600, 1_200),
+            heartbeat_ms=150,
             segment_bytes=self.segment_bytes,
-        )  # fmt: skip
+        )
         self.broker = Broker(
-            self.settings, self.store, self.node, self.disk, self.clock, self.random.fork(), CLUSTER_ID,
+            self.settings,
+            self.store,
+            self.node,
+            self.disk,
+            self.clock,
+            self.random.fork(),
+            CLUSTER_ID,
             admin_keys=self.admin_keys,
-        )  # fmt: skip
+        )
         self.on_broker(self.broker)
         self.passes = PassRunner(
             self.node, self.broker.before_turn, self.broker.on_committed, self.broker.on_role, self.broker.on_reads

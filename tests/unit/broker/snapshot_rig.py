@@ -100,9 +100,15 @@ class SnapshotRig:
     def context(self) -> Any:
         config = SimpleNamespace(limits=SimpleNamespace(disk_free_min_bytes=self.free_bytes_min))
         return SimpleNamespace(
-            config=config, node=self.node, store=self.store, disk=self.disk, clock=self.clock, new_background=self.new_background,
-            wake=self.wake, log=self.log,
-        )  # fmt: skip
+            config=config,
+            node=self.node,
+            store=self.store,
+            disk=self.disk,
+            clock=self.clock,
+            new_background=self.new_background,
+            wake=self.wake,
+            log=self.log,
+        )
 
     def new_background(self) -> HeldRunner:
         self.runners.append(HeldRunner())

@@ -68,12 +68,17 @@ async def test_status_lists_the_awaited_nodes_with_reasons():
         status = (await client.call(m.ClusterStatus)).status
         assert (await client.call(m.Ping)).index == 0
     waits = (
-        "n1 is waiting for n2 (Connection refused), n3 (it has not confirmed yet that it belongs to the cluster) to form "
-        "the cluster"
+        "n1 is waiting for n2 (Connection refused), n3 (it has not confirmed yet that it belongs to the "
+        "cluster) to form the cluster"
     )
     assert status["cluster"] == {
-        "id": None, "name": "trio", "leader": None, "term": None, "answered_by": "n1", "waits": waits
-    }  # fmt: skip
+        "id": None,
+        "name": "trio",
+        "leader": None,
+        "term": None,
+        "answered_by": "n1",
+        "waits": waits,
+    }
     assert status["may_lose"] == 0
     me, *others = status["nodes"]
     assert (me["id"], me["role"], me["serving"], me["uptime_ms"], me["waits"]) == ("n1", "waiting", False, 1_500, waits)
@@ -149,7 +154,7 @@ async def test_new_node_explains_how_to_add_it_and_redirects_clients():
     leader: str | None = "127.0.0.1:7001"
     node.waiting = BootstrapResponder(
         CONFIG, node.clock, list, lambda: node.peer_states, is_joining=lambda: True, leader_address=lambda: leader
-    )  # fmt: skip
+    )
     async with node.running():
         client = await node.connect()
         with pytest.raises(BrokerUnavailable, match="`tq cluster add n1`"):

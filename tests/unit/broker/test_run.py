@@ -291,9 +291,11 @@ async def _once(settings: config.Config) -> None:
 async def test_idle_tick_is_slow_and_activity_speeds_it_up(autojump_clock, nursery):
     ticks: list[float] = []
     broker: Any = SimpleNamespace(
-        tick=lambda: ticks.append(trio.current_time()), tick_delay_ms=lambda: IDLE_TICK_MS, request_tick=lambda: None,
+        tick=lambda: ticks.append(trio.current_time()),
+        tick_delay_ms=lambda: IDLE_TICK_MS,
+        request_tick=lambda: None,
         rate_limit_delay_ms=lambda: TICK_MS,
-    )  # fmt: skip
+    )
     started_s = trio.current_time()
     nursery.start_soon(tick_loop, broker)
     await trio.sleep(0.6)
@@ -336,8 +338,12 @@ async def test_removed_node_reports_removal_instead_of_log_corruption(settings: 
         return True
 
     process: Any = SimpleNamespace(
-        config=settings, disk=disk, clock=system.RealClock(), random=system.RealRandom(),
-        identity=SimpleNamespace(initial_members={}, is_joiner=False), peers=SimpleNamespace(was_removed=was_removed),
-    )  # fmt: skip
+        config=settings,
+        disk=disk,
+        clock=system.RealClock(),
+        random=system.RealRandom(),
+        identity=SimpleNamespace(initial_members={}, is_joiner=False),
+        peers=SimpleNamespace(was_removed=was_removed),
+    )
     process._quarantine = lambda damage: BrokerProcess._quarantine(process, damage)
     assert await BrokerProcess.serve_as_member(process)

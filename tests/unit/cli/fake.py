@@ -38,14 +38,30 @@ RAW_ID = bytes.fromhex(ID.replace("-", ""))
 NOW = 1_000_000.0
 AS_OF = 1_000_000_000.25
 JOB = Job(
-    ID, "cancel", 5, 6, False, looked=900, asked=1, by="ana", filter={"queue": "mail", "created_until": AS_OF}, as_of=AS_OF, started_at=AS_OF
-)  # fmt: skip
+    ID,
+    "cancel",
+    5,
+    6,
+    False,
+    looked=900,
+    asked=1,
+    by="ana",
+    filter={"queue": "mail", "created_until": AS_OF},
+    as_of=AS_OF,
+    started_at=AS_OF,
+)
 APP = new_app()
 typer.testing._get_command = functools.cache(get_command)  # type: ignore[attr-defined]
 """Build the commands only once. That is slower than running one, and they keep no state between runs."""
 FACTS: dict[str, Any] = {
-    "id": ID, "type": "echo", "queue": "default", "state": "pending", "created_at": NOW - 60, "attempt": 0, "history": [],
-}  # fmt: skip
+    "id": ID,
+    "type": "echo",
+    "queue": "default",
+    "state": "pending",
+    "created_at": NOW - 60,
+    "attempt": 0,
+    "history": [],
+}
 
 
 def make_task(**fields: Any) -> TaskInfo:

@@ -41,7 +41,7 @@ def row(section: str, name: str) -> list[str]:
         ("storage", "sync", ['`"auto"`', '`"inline"`, `"thread"`, `"auto"`']),
         ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "integer, 0 – 1,152,921,504,606,846,976"]),
     ],
-)  # fmt: skip
+)
 def test_row_shows_type_default_and_description(section: str, name: str, expected: list[str]) -> None:
     _key, kind, default, description = row(section, name)
     assert [default, kind] == expected
@@ -64,9 +64,12 @@ def test_every_setting_has_a_description_and_a_variable(section: str, name: str)
 
 
 TLS = {
-    "TQ_TLS__CA_FILE": "ca", "TQ_TLS__CERT_FILE": "cert", "TQ_TLS__KEY_FILE": "key",
-    "TQ_TLS__CLIENT_CERT_FILE": "cert", "TQ_TLS__CLIENT_KEY_FILE": "key",
-}  # fmt: skip
+    "TQ_TLS__CA_FILE": "ca",
+    "TQ_TLS__CERT_FILE": "cert",
+    "TQ_TLS__KEY_FILE": "key",
+    "TQ_TLS__CLIENT_CERT_FILE": "cert",
+    "TQ_TLS__CLIENT_KEY_FILE": "key",
+}
 """TLS settings that must be set together."""
 
 

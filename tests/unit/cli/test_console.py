@@ -24,7 +24,8 @@ from tq.client.models import Page
 import tq.cli.main as main
 app = main.new_app()
 main.prepare_streams()
-app(obj=base.CliEnv(client_factory=lambda *_: FakeClient(list=Page([make_task(type=%r)], None)), is_terminal=lambda: %r), prog_name="tq")
+app(obj=base.CliEnv(client_factory=lambda *_: FakeClient(list=Page([make_task(type=%r)], None)), \
+is_terminal=lambda: %r), prog_name="tq")
 """
 
 
@@ -40,8 +41,11 @@ def test_utf8_arguments_work_in_an_ascii_locale() -> None:
 def listed(encoding: str, *arguments: str, terminal: bool = False) -> bytes:
     environ = {**os.environ, "PYTHONIOENCODING": encoding, "COLUMNS": "200"}
     done = subprocess.run(
-        [sys.executable, "-c", SCRIPT % (TYPE, terminal), "list", *arguments], capture_output=True, env=environ, timeout=60
-    )  # fmt: skip
+        [sys.executable, "-c", SCRIPT % (TYPE, terminal), "list", *arguments],
+        capture_output=True,
+        env=environ,
+        timeout=60,
+    )
     assert done.returncode == 0, done.stderr.decode(errors="replace")
     return done.stdout
 

@@ -20,8 +20,16 @@ UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")
 
 WORKER = WorkerInfo(ID, BAD, (BAD,), (BAD,), 2, 1.5, 2.5, False, {"host": BAD}, {"cpu_percent": 1.0})
 DEAD = make_task(
-    type=BAD, queue=BAD, tags=(BAD,), headers={BAD: BAD}, payload=BAD.encode(), state="dead", worker=BAD, reason=BAD, error=(BAD, BAD, BAD)
-)  # fmt: skip
+    type=BAD,
+    queue=BAD,
+    tags=(BAD,),
+    headers={BAD: BAD},
+    payload=BAD.encode(),
+    state="dead",
+    worker=BAD,
+    reason=BAD,
+    error=(BAD, BAD, BAD),
+)
 HISTORY = [{"attempt": 1, "outcome": "failed", "worker": BAD, "started_at": 1.0, "ended_at": 2.0, "error": [BAD, BAD]}]
 ANSWERS: dict[str, Any] = {
     "get": DEAD,
@@ -35,9 +43,17 @@ ANSWERS: dict[str, Any] = {
     "jobs": [Job(ID, "cancel", 5, 6, False, by=BAD, filter={"queue": BAD}, started_at=NOW)],
 }
 COMMANDS = [
-    ["list"], ["status", ID], ["status", ID, "--verbose"], ["explain", ID], ["queues"], ["queue-depth"], ["workers"], ["failures"], ["jobs"],
+    ["list"],
+    ["status", ID],
+    ["status", ID, "--verbose"],
+    ["explain", ID],
+    ["queues"],
+    ["queue-depth"],
+    ["workers"],
+    ["failures"],
+    ["jobs"],
     ["events", "--limit", "1"],
-]  # fmt: skip
+]
 
 
 def answers() -> dict[str, Any]:

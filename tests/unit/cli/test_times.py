@@ -18,11 +18,26 @@ NOW = 1_764_151_200.0  # 2025-11-26T10:00:00Z
 @pytest.mark.parametrize(
     ("text", "length"),
     [
-        ("0", 0), ("90", 90), ("1.5", 1.5), ("90s", 90), ("10m", 600), ("2h", 7_200), ("1h30m", 5_400), ("3d", 259_200),
-        ("1w", 604_800), ("500ms", 0.5), ("1.5h", 5_400), (" 10M ", 600),
-        ("10 min", 600), ("2 days", 172_800), ("1,5h", 5_400), ("1 hour, 30 minutes", 5_400), ("5 m", 300), ("1,5", 1.5),
+        ("0", 0),
+        ("90", 90),
+        ("1.5", 1.5),
+        ("90s", 90),
+        ("10m", 600),
+        ("2h", 7_200),
+        ("1h30m", 5_400),
+        ("3d", 259_200),
+        ("1w", 604_800),
+        ("500ms", 0.5),
+        ("1.5h", 5_400),
+        (" 10M ", 600),
+        ("10 min", 600),
+        ("2 days", 172_800),
+        ("1,5h", 5_400),
+        ("1 hour, 30 minutes", 5_400),
+        ("5 m", 300),
+        ("1,5", 1.5),
     ],
-)  # fmt: skip
+)
 def test_durations_are_parsed(text: str, length: float) -> None:
     assert times.parse_duration("--delay", text) == length
 
@@ -112,8 +127,21 @@ def test_invalid_time_error_has_an_example(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("length", "shown"),
-    [(0, "0s"), (0.0004, "1ms"), (0.25, "250ms"), (0.9999, "1s"), (9, "9s"), (9.5, "9.5s"), (42, "42s"), (60, "1m"), (422, "7m2s"), (3_600, "1h"), (3_661, "1h1m"), (273_601, "3d4h")],
-)  # fmt: skip
+    [
+        (0, "0s"),
+        (0.0004, "1ms"),
+        (0.25, "250ms"),
+        (0.9999, "1s"),
+        (9, "9s"),
+        (9.5, "9.5s"),
+        (42, "42s"),
+        (60, "1m"),
+        (422, "7m2s"),
+        (3_600, "1h"),
+        (3_661, "1h1m"),
+        (273_601, "3d4h"),
+    ],
+)
 def test_durations_are_formatted(length: float, shown: str) -> None:
     assert times.format_duration(length) == shown
 

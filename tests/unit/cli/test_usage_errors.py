@@ -19,10 +19,18 @@ REFUSED = InvalidRequest.of
             REFUSED("id", "xyz", "must be a UUID: a string, 16 bytes or a uuid.UUID", type="uuid"),
             "--id 'xyz': must be a UUID, such as the output of `uuidgen`",
         ),
-        (["submit", "-t", "a", "--attempt-timeout", "0"], REFUSED("timeout", 0.0, "must be more"), "--attempt-timeout '0': must be more"),
-        (["submit", "-t", "a", "--tag", ""], REFUSED("tags", "", "text of 1 to 128 characters"), "--tag '': text of 1 to 128 characters"),
+        (
+            ["submit", "-t", "a", "--attempt-timeout", "0"],
+            REFUSED("timeout", 0.0, "must be more"),
+            "--attempt-timeout '0': must be more",
+        ),
+        (
+            ["submit", "-t", "a", "--tag", ""],
+            REFUSED("tags", "", "text of 1 to 128 characters"),
+            "--tag '': text of 1 to 128 characters",
+        ),
     ],
-)  # fmt: skip
+)
 def test_rejected_field_is_named_as_its_option(args: list[str], error: InvalidRequest, expected: str) -> None:
     result = run(FakeClient(submit=error), *args)
     assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, f"tq: invalid {expected}")

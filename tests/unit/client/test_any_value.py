@@ -31,7 +31,8 @@ from tq.model.enums import State
 from tq.protocol import messages as m
 
 OWN_MESSAGES = re.compile(
-    r"CBOR|cbor|[Pp]rotocol|frame|codec|[A-Z]\.\w|[A-Z]_[A-Z]|[a-z]_ms\b|encode type|has no attribute|not iterable|byte string"
+    r"CBOR|cbor|[Pp]rotocol|frame|codec|[A-Z]\.\w|[A-Z]_[A-Z]|[a-z]_ms\b|encode type|has no attribute|not "
+    r"iterable|byte string"
 )
 ID = uuid.UUID(int=7)
 
@@ -127,25 +128,83 @@ class Broker(MachineBroker):
 
 KEY = {"id": "0123456789ab", "name": "ci", "permissions": ["read"], "queues": [], "ended_ms": None}
 CRON = {
-    "name": "ci", "expression": "@daily", "zone": "UTC", "task": encode(TaskSpec("echo"), bytes(16)), "type": "echo", "queue": "default", "by": "ana",
-    "by_hand": True, "workers": 0, "created_ms": 1, "changed_ms": 1, "paused": None, "next": [5], "next_ms": 5, "last_ms": None, "last_id": None,
-    "last_state": None, "last_error": None, "runs": 0, "skipped": 0, "missed": 0, "start_ms": None, "end_ms": None, "misfire": "once",
-    "grace_ms": 1, "overlap": "skip", "jitter_ms": 0,
-}  # fmt: skip
+    "name": "ci",
+    "expression": "@daily",
+    "zone": "UTC",
+    "task": encode(TaskSpec("echo"), bytes(16)),
+    "type": "echo",
+    "queue": "default",
+    "by": "ana",
+    "by_hand": True,
+    "workers": 0,
+    "created_ms": 1,
+    "changed_ms": 1,
+    "paused": None,
+    "next": [5],
+    "next_ms": 5,
+    "last_ms": None,
+    "last_id": None,
+    "last_state": None,
+    "last_error": None,
+    "runs": 0,
+    "skipped": 0,
+    "missed": 0,
+    "start_ms": None,
+    "end_ms": None,
+    "misfire": "once",
+    "grace_ms": 1,
+    "overlap": "skip",
+    "jitter_ms": 0,
+}
 
 # ---- All arguments of all methods --------------------------------------------------------------------
 
 NEEDED: dict[str, Any] = {
-    "type": "echo", "spec": TaskSpec("echo"), "specs": [TaskSpec("echo")], "id": ID, "ids": [ID], "queue": "mail", "node": "n1",
-    "name": "ci", "expression": "@daily", "key": "ci", "incarnation": None, "addresses": ["n4:7380", "n4:7379"], "task": (ID, 7), "tasks": [(ID, 7)], "done": 1, "data": b"", "error": "bad", "seconds": 1,
-    "crons": [], "results": [((ID, 7), b"")], "errors": [((ID, 7), "bad")], "items": [], "subscription": None,
-    "promise": ID, "words": [("news", "", b"")], "ear": ID, "topics": [("news", None)], "keys": ["a"], "changes": [("set", "a", b"", 1)],
-    "messages": [("news", "", b"")], "subscriber": ID, "to": ID, "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "action": "skip", "verb": "retry",
-}  # fmt: skip
+    "type": "echo",
+    "spec": TaskSpec("echo"),
+    "specs": [TaskSpec("echo")],
+    "id": ID,
+    "ids": [ID],
+    "queue": "mail",
+    "node": "n1",
+    "name": "ci",
+    "expression": "@daily",
+    "key": "ci",
+    "incarnation": None,
+    "addresses": ["n4:7380", "n4:7379"],
+    "task": (ID, 7),
+    "tasks": [(ID, 7)],
+    "done": 1,
+    "data": b"",
+    "error": "bad",
+    "seconds": 1,
+    "crons": [],
+    "results": [((ID, 7), b"")],
+    "errors": [((ID, 7), "bad")],
+    "items": [],
+    "subscription": None,
+    "promise": ID,
+    "words": [("news", "", b"")],
+    "ear": ID,
+    "topics": [("news", None)],
+    "keys": ["a"],
+    "changes": [("set", "a", b"", 1)],
+    "messages": [("news", "", b"")],
+    "subscriber": ID,
+    "to": ID,
+    "checkpoints": [((ID, 7), b"")],
+    "groups": [GroupSpec(ID)],
+    "worker": "w",
+    "action": "skip",
+    "verb": "retry",
+}
 NOT_TRIED = {
-    "middleware", "items", "subscription", "progress",  # These take program objects, not values.
+    "middleware",
+    "items",
+    "subscription",
+    "progress",  # These take program objects, not values.
     "wait",  # Durations are tested through `timeout`. These would really be waited for.
-}  # fmt: skip
+}
 
 
 def arguments(cls: type, verbs: type) -> Iterator[tuple[str, str]]:
@@ -214,13 +273,72 @@ class Array(list[Any]):
 
 
 ANY = [
-    None, True, -1, 0, 1, 2**63, 2**64, 10**5000, -(2**70), 0.5, -1.5, 1e300, float("nan"), float("inf"), float("-inf"), "", "a", "\udce9", "a\ud83d", "\0",
-    "x" * 70_000, b"", b"\xff", b"x" * 16, bytearray(b"x"), [], ["a"], ["\udce9"], [None], [2**70], {}, {"a": 1}, {"\udce9": 1}, {"a": "\udce9"}, {1: 2},
-    {"a": float("nan")}, {"a": datetime.date(2026, 1, 1)}, {"a": deep()}, deep(), {1, 2}, (1, 2), ("x", "y"), object(), Odd, datetime.datetime(2026, 1, 1),
-    datetime.datetime.max.replace(tzinfo=datetime.UTC), datetime.datetime.min.replace(tzinfo=datetime.UTC), decimal.Decimal(1), 1j, Retry(2**70, -1),
-    Retry("a"), Retry(factor=float("nan")), Unique("\udce9"), Unique(5), Unique("a", "b"), uuid.UUID(int=1), lambda: 1, iter([1]), range(3),
-    Shy(), [Shy()], Array([1]), Array(["a"]), fractions.Fraction(7, 2), fractions.Fraction(10**400),
-]  # fmt: skip
+    None,
+    True,
+    -1,
+    0,
+    1,
+    2**63,
+    2**64,
+    10**5000,
+    -(2**70),
+    0.5,
+    -1.5,
+    1e300,
+    float("nan"),
+    float("inf"),
+    float("-inf"),
+    "",
+    "a",
+    "\udce9",
+    "a\ud83d",
+    "\0",
+    "x" * 70_000,
+    b"",
+    b"\xff",
+    b"x" * 16,
+    bytearray(b"x"),
+    [],
+    ["a"],
+    ["\udce9"],
+    [None],
+    [2**70],
+    {},
+    {"a": 1},
+    {"\udce9": 1},
+    {"a": "\udce9"},
+    {1: 2},
+    {"a": float("nan")},
+    {"a": datetime.date(2026, 1, 1)},
+    {"a": deep()},
+    deep(),
+    {1, 2},
+    (1, 2),
+    ("x", "y"),
+    object(),
+    Odd,
+    datetime.datetime(2026, 1, 1),
+    datetime.datetime.max.replace(tzinfo=datetime.UTC),
+    datetime.datetime.min.replace(tzinfo=datetime.UTC),
+    decimal.Decimal(1),
+    1j,
+    Retry(2**70, -1),
+    Retry("a"),
+    Retry(factor=float("nan")),
+    Unique("\udce9"),
+    Unique(5),
+    Unique("a", "b"),
+    uuid.UUID(int=1),
+    lambda: 1,
+    iter([1]),
+    range(3),
+    Shy(),
+    [Shy()],
+    Array([1]),
+    Array(["a"]),
+    fractions.Fraction(7, 2),
+    fractions.Fraction(10**400),
+]
 
 
 def check_error(error: TqError, where: str) -> None:
@@ -299,8 +417,13 @@ TEXT = st.text(st.characters(exclude_categories=()), max_size=12)
 def test_any_string_round_trips_or_is_rejected(client: Client, text: str, more: str) -> None:
     """The string either comes back unchanged, or the error names the field."""
     fields: dict[str, Any] = {
-        "queue": text, "idempotency_key": text, "unique": text, "tags": [text], "headers": {text: more}, "content_type": text,
-    }  # fmt: skip
+        "queue": text,
+        "idempotency_key": text,
+        "unique": text,
+        "tags": [text],
+        "headers": {text: more},
+        "content_type": text,
+    }
     for name, value in [("type", text), *fields.items()]:
         given = {"type": "echo", name: value}
         try:

@@ -90,7 +90,10 @@ def test_methods_expose_signatures_and_docstrings(client: Any) -> None:
 
 
 def test_sync_client_does_not_import_event_loops() -> None:
-    code = "import sys, tq, tq.client.sync_client; tq.Client; print([n for n in ('anyio', 'trio', 'asyncio') if n in sys.modules])"
+    code = (
+        "import sys, tq, tq.client.sync_client; tq.Client; print([n for n in ('anyio', 'trio', "
+        "'asyncio') if n in sys.modules])"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"
 

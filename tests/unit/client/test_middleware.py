@@ -120,8 +120,11 @@ def test_first_middleware_is_outermost(both: Any) -> None:
     with both() as (_broker, client):
         client.call([Notes("a", log), Notes("b", log)], "submit", "echo")
     assert log == [
-        ("a", "before", "echo"), ("b", "before", "echo"), ("b", "after", "echo", "created"), ("a", "after", "echo", "created"),
-    ]  # fmt: skip
+        ("a", "before", "echo"),
+        ("b", "before", "echo"),
+        ("b", "after", "echo", "created"),
+        ("a", "after", "echo", "created"),
+    ]
 
 
 def test_after_submit_sees_every_outcome(both: Any) -> None:

@@ -19,16 +19,52 @@ ID = bytes(range(16))
 TEXT = "00010203-0405-0607-0809-0a0b0c0d0e0f"
 TASK = {
     **dict.fromkeys(DISPLAYED_FIELDS, "n"),
-    "id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "completed", "attempt": 1, "attempts_max": 5,
-    "crashes": 0, "snoozes": 0, "stale": 0, "fence": 2048, "created_ms": 1500, "due_ms": None, "started_ms": 2000,
-    "ended_ms": 3000, "expires_ms": None, "deadline_ms": 9000, "timeout_ms": 250, "reason": None, "replaced_by": None, "cancelling": False,
-    "worker": "w", "checkpoint_bytes": 3, "depends_on": [[ID, "success"]], "group": ID, "content_type": "text/plain", "tags": ["a"], "headers": {"n": "v"}, "payload": b"p", "result": b"r",
-    "result_content_type": "text/plain", "error": ["E", "m", "t"], "history_dropped": 0,
+    "id": ID,
+    "type": "echo",
+    "queue": "default",
+    "priority": 150,
+    "state": "completed",
+    "attempt": 1,
+    "attempts_max": 5,
+    "crashes": 0,
+    "snoozes": 0,
+    "stale": 0,
+    "fence": 2048,
+    "created_ms": 1500,
+    "due_ms": None,
+    "started_ms": 2000,
+    "ended_ms": 3000,
+    "expires_ms": None,
+    "deadline_ms": 9000,
+    "timeout_ms": 250,
+    "reason": None,
+    "replaced_by": None,
+    "cancelling": False,
+    "worker": "w",
+    "checkpoint_bytes": 3,
+    "depends_on": [[ID, "success"]],
+    "group": ID,
+    "content_type": "text/plain",
+    "tags": ["a"],
+    "headers": {"n": "v"},
+    "payload": b"p",
+    "result": b"r",
+    "result_content_type": "text/plain",
+    "error": ["E", "m", "t"],
+    "history_dropped": 0,
     "history": [
-        {"outcome": COMPLETED, "fence": 2048, "attempt": 1, "started_ms": 2000, "ended_ms": 3000, "worker": "w",
-         "error": None, "times": 1}
+        {
+            "outcome": COMPLETED,
+            "fence": 2048,
+            "attempt": 1,
+            "started_ms": 2000,
+            "ended_ms": 3000,
+            "worker": "w",
+            "error": None,
+            "times": 1,
+        }
     ],
-}  # fmt: skip
+}
 
 
 def test_every_task_field_is_decoded() -> None:
@@ -77,17 +113,27 @@ def test_queues_and_workers_are_decoded() -> None:
     queue = decode.queue_info(
         {
             **dict.fromkeys((state.name.lower() for state in State), 0),
-            "name": "mail", "pending": {"low": 1, "normal": 2, "high": 3},
-            "oldest_ready_ms": 4000, "oldest_ready_age_ms": 1500,
+            "name": "mail",
+            "pending": {"low": 1, "normal": 2, "high": 3},
+            "oldest_ready_ms": 4000,
+            "oldest_ready_age_ms": 1500,
         }
-    )  # fmt: skip
+    )
     assert (queue.pending_total, queue.oldest_ready_at, queue.oldest_ready_age, queue.more) == (6, 4.0, 1.5, {})
     worker = decode.worker_info(
         {
-            "session": ID, "name": "w", "types": ["echo"], "queues": ["default"], "running": 1, "opened_ms": 1000,
-            "heard_ms": 2000, "draining": False, "info": {}, "stats": {"cpu_percent": 5},
+            "session": ID,
+            "name": "w",
+            "types": ["echo"],
+            "queues": ["default"],
+            "running": 1,
+            "opened_ms": 1000,
+            "heard_ms": 2000,
+            "draining": False,
+            "info": {},
+            "stats": {"cpu_percent": 5},
         }
-    )  # fmt: skip
+    )
     assert (worker.session, worker.opened_at, worker.heard_at, worker.more) == (TEXT, 1.0, 2.0, {})
 
 

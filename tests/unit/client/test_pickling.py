@@ -39,11 +39,19 @@ def test_unknown_error_keeps_its_attributes(carry: Callable[[Any], Any]) -> None
 
 
 VALUES = [
-    TaskSpec("echo", b"x", headers={"a": "b"}, tags=["t"], retry=Retry(2), unique=Unique("k")), SpecTemplate(TaskSpec("echo")).spec(b"1"),
-    models.Submitted(ID), models.Changed("i", "dead"), models.Job("i", "retry", 1, 2, True), models.TaskInfo("i", "t", "q", "dead", 1),
-    models.Page([], b"c"), models.Explanation("why", {}), models.TaskEvent(1, 2, "created", "i", 1.0, "q", "t", 3), models.QueueInfo("q"),
-    models.Beat((), (("i", 1),), False), models.CancelRequest("i", 1, 2.0),
-]  # fmt: skip
+    TaskSpec("echo", b"x", headers={"a": "b"}, tags=["t"], retry=Retry(2), unique=Unique("k")),
+    SpecTemplate(TaskSpec("echo")).spec(b"1"),
+    models.Submitted(ID),
+    models.Changed("i", "dead"),
+    models.Job("i", "retry", 1, 2, True),
+    models.TaskInfo("i", "t", "q", "dead", 1),
+    models.Page([], b"c"),
+    models.Explanation("why", {}),
+    models.TaskEvent(1, 2, "created", "i", 1.0, "q", "t", 3),
+    models.QueueInfo("q"),
+    models.Beat((), (("i", 1),), False),
+    models.CancelRequest("i", 1, 2.0),
+]
 
 
 @pytest.mark.parametrize("carry", CARRY)

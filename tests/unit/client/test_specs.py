@@ -159,10 +159,16 @@ def test_json_fast_path_matches_the_general_encoding(size: int) -> None:
 @pytest.mark.parametrize("payload", [b"", b"p", b"p" * 24, b"p" * 300, b"p" * 70_000, bytearray(b"b")], ids=len)
 @pytest.mark.parametrize(
     "fields",
-    [{}, {"type": "t" * 30}, {"queue": "q"}, {"priority": 3}, {"content_type": wire.JSON},
-     {"content_type": wire.JSON, "timeout": 5, "tags": ("a",), "headers": {"h": "v"}, "retry": Retry(3)}],
+    [
+        {},
+        {"type": "t" * 30},
+        {"queue": "q"},
+        {"priority": 3},
+        {"content_type": wire.JSON},
+        {"content_type": wire.JSON, "timeout": 5, "tags": ("a",), "headers": {"h": "v"}, "retry": Retry(3)},
+    ],
     ids=",".join,
-)  # fmt: skip
+)
 def test_template_gives_equal_specs_and_bytes(fields: dict[str, Any], payload: bytes) -> None:
     fields = {"type": "t", **fields}
     plain = TaskSpec(**fields, payload=payload)

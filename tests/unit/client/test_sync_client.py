@@ -42,10 +42,16 @@ def error(request: Any, exception: Exception) -> m.ErrorReply:
 @pytest.mark.parametrize(
     "values",
     [
-        {"brokers": 7379}, {"brokers": b"127.0.0.1:1"}, {"brokers": [("127.0.0.1", 1)]}, {"brokers": []},
-        {"timeout": "5"}, {"middleware": 5}, {"name": 5}, {"unreachable_timeout": "soon"},
+        {"brokers": 7379},
+        {"brokers": b"127.0.0.1:1"},
+        {"brokers": [("127.0.0.1", 1)]},
+        {"brokers": []},
+        {"timeout": "5"},
+        {"middleware": 5},
+        {"name": 5},
+        {"unreachable_timeout": "soon"},
     ],
-)  # fmt: skip
+)
 def test_invalid_constructor_argument_is_rejected_by_name(values: dict[str, Any]) -> None:
     (name,) = values
     with pytest.raises(InvalidRequest, match=f"^{name} is "):

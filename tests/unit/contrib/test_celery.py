@@ -127,8 +127,12 @@ def broker() -> Iterator[MemoryBroker]:
 def test_delay_and_get(broker: MemoryBroker) -> None:
     result = add.delay(2, y=3)
     assert (result.get(timeout=10), result.state, result.ready(), result.successful(), result.failed()) == (
-        5, "SUCCESS", True, True, False,
-    )  # fmt: skip
+        5,
+        "SUCCESS",
+        True,
+        True,
+        False,
+    )
     assert result.result == 5
     assert app.AsyncResult(result.id) == result
     assert app.AsyncResult(result.id).get(timeout=10) == 5

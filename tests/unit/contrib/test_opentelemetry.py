@@ -130,8 +130,10 @@ def test_oversized_baggage_is_not_propagated(traced: Traced, broker: MemoryBroke
     finally:
         context.detach(token)
     assert [set(headers) for headers in (small, large, full)] == [
-        {"mine", "traceparent", "baggage"}, {"mine", "traceparent"}, {"mine"},
-    ]  # fmt: skip
+        {"mine", "traceparent", "baggage"},
+        {"mine", "traceparent"},
+        {"mine"},
+    ]
 
 
 def test_failed_submission_is_an_error_span(traced: Traced) -> None:

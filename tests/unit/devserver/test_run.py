@@ -95,9 +95,20 @@ def test_single_broker_does_not_wait_for_a_real_cluster() -> None:
 
 def test_worker_command() -> None:
     assert run.worker_command(DevOptions("mail.tasks:app", concurrency=8, queues="mail,default"), [PLACES]) == [
-        "worker", "mail.tasks:app", "--brokers", "127.0.0.1:7379", "--concurrency", "8", "--drain", "5",
-        "--log-level", "info", "--queues", "mail,default", "--reload",
-    ]  # fmt: skip
+        "worker",
+        "mail.tasks:app",
+        "--brokers",
+        "127.0.0.1:7379",
+        "--concurrency",
+        "8",
+        "--drain",
+        "5",
+        "--log-level",
+        "info",
+        "--queues",
+        "mail,default",
+        "--reload",
+    ]
     assert "--queues" not in run.worker_command(DevOptions(), [PLACES])
     assert "--reload" not in run.worker_command(DevOptions(reload=False), [PLACES])
 

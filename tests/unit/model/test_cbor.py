@@ -21,10 +21,33 @@ from tq.model import cbor
 EXAMPLES_MAX = 20_000 if os.environ.get("TQ_LONG") else 300
 
 GOOD: list[Any] = [
-    None, True, False, 0, 23, 24, -1, cbor.INT_MIN, cbor.INT_MAX, 1.5, -0.0, 1e308, "", "é✓𝄞", b"", bytes(255),
-    [], [[]], {}, {"a": [1, {"b": b"c"}], "d": None},
-    bytes(1021), bytes(1022), bytes(1023), bytes(1024), bytes(5000), ["x" * 3000, 7],
-]  # fmt: skip
+    None,
+    True,
+    False,
+    0,
+    23,
+    24,
+    -1,
+    cbor.INT_MIN,
+    cbor.INT_MAX,
+    1.5,
+    -0.0,
+    1e308,
+    "",
+    "é✓𝄞",
+    b"",
+    bytes(255),
+    [],
+    [[]],
+    {},
+    {"a": [1, {"b": b"c"}], "d": None},
+    bytes(1021),
+    bytes(1022),
+    bytes(1023),
+    bytes(1024),
+    bytes(5000),
+    ["x" * 3000, 7],
+]
 
 
 @pytest.mark.parametrize("value", GOOD, ids=lambda value: repr(value)[:40])
@@ -146,8 +169,19 @@ INVALID = {
     "bytes that lie": b"\x5b\x7f" + b"\xff" * 7,
     "text that lies": b"\x7a\xff\xff\xff\xff",
 }
-ACCEPTED_BY_LOADS_SHAPED = {"NaN 16", "NaN 32", "NaN 64", "infinity 16", "-infinity 64", "undefined", "simple 0", "simple 255",
-                  "below -2**63", "-2**64", "bytes key"}  # fmt: skip
+ACCEPTED_BY_LOADS_SHAPED = {
+    "NaN 16",
+    "NaN 32",
+    "NaN 64",
+    "infinity 16",
+    "-infinity 64",
+    "undefined",
+    "simple 0",
+    "simple 255",
+    "below -2**63",
+    "-2**64",
+    "bytes key",
+}
 
 
 @pytest.mark.parametrize("name", INVALID)
@@ -193,11 +227,15 @@ def test_random_bytes_decode_or_raise_value_error(raw: bytes) -> None:
 
 
 VALUES = st.recursive(
-    st.none() | st.booleans() | st.integers(cbor.INT_MIN, cbor.INT_MAX) | st.text() | st.binary(max_size=2000)
+    st.none()
+    | st.booleans()
+    | st.integers(cbor.INT_MIN, cbor.INT_MAX)
+    | st.text()
+    | st.binary(max_size=2000)
     | st.floats(allow_nan=False, allow_infinity=False),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(), inner, max_size=4),
     max_leaves=12,
-)  # fmt: skip
+)
 
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)
@@ -239,9 +277,14 @@ def test_fast_encoders_match_the_library() -> None:
 
 @pytest.mark.parametrize(
     "value",
-    [*GOOD, [1.5, -7, 1 << 40, "x" * 300, b"y" * 70_000, {"a": [{"b": []}] * 30}], [[[]]] * 300, {str(n): n for n in range(300)}],
+    [
+        *GOOD,
+        [1.5, -7, 1 << 40, "x" * 300, b"y" * 70_000, {"a": [{"b": []}] * 30}],
+        [[[]]] * 300,
+        {str(n): n for n in range(300)},
+    ],
     ids=lambda value: repr(value)[:40],
-)  # fmt: skip
+)
 def test_check_value_count_counts_nested_values(value: Any) -> None:
     count = values_in(value)
     raw = cbor.dumps(value)

@@ -31,15 +31,19 @@ def next_runs(expression: str, zone: str, after_ms: int, count: int) -> list[str
 def test_skipped_time_runs_after_the_gap() -> None:
     for expression in ("30 2 * * *", "0 30 2 * * *"):
         assert next_runs(expression, "Europe/Berlin", ms(2024, 3, 30), 3) == [
-            "2024-03-30 02:30 CET", "2024-03-31 03:00 CEST", "2024-04-01 02:30 CEST",
-        ]  # fmt: skip
+            "2024-03-30 02:30 CET",
+            "2024-03-31 03:00 CEST",
+            "2024-04-01 02:30 CEST",
+        ]
 
 
 def test_repeated_time_runs_once() -> None:
     for expression in ("30 2 * * *", "0 30 2 * * *"):
         assert next_runs(expression, "Europe/Berlin", ms(2024, 10, 26), 3) == [
-            "2024-10-26 02:30 CEST", "2024-10-27 02:30 CEST", "2024-10-28 02:30 CET",
-        ]  # fmt: skip
+            "2024-10-26 02:30 CEST",
+            "2024-10-27 02:30 CEST",
+            "2024-10-28 02:30 CET",
+        ]
     between_both = ms(2024, 10, 27, 1, 10)  # 02:10 for the second time
     assert next_runs("30 2 * * *", "Europe/Berlin", between_both, 1) == ["2024-10-28 02:30 CET"]
 
@@ -59,9 +63,13 @@ CHANGES = {
     "Pacific/Apia": [(2011, 12, 30)],  # A whole day was skipped.
 }
 EXPRESSIONS = {
-    "30 2 * * *": ({30}, {2}), "0 0 * * *": ({0}, {0}), "15 0,1,2,3 * * *": ({15}, {0, 1, 2, 3}), "*/20 1 * * *": ({0, 20, 40}, {1}),
-    "45 * * * *": ({45}, set(range(24))), "*/30 * * * *": ({0, 30}, set(range(24))),
-}  # fmt: skip
+    "30 2 * * *": ({30}, {2}),
+    "0 0 * * *": ({0}, {0}),
+    "15 0,1,2,3 * * *": ({15}, {0, 1, 2, 3}),
+    "*/20 1 * * *": ({0, 20, 40}, {1}),
+    "45 * * * *": ({45}, set(range(24))),
+    "*/30 * * * *": ({0, 30}, set(range(24))),
+}
 
 
 @pytest.mark.parametrize("zone", CHANGES)

@@ -15,10 +15,14 @@ from tq.model.rates import Rate, parse
 @pytest.mark.parametrize(
     ("text", "rate", "canonical"),
     [
-        ("100/s", Rate(100, 1_000, 10), "100/s"), ("5/m", Rate(5, 60_000, 1), "5/m"), ("5/min", Rate(5, 60_000, 1), "5/m"),
-        ("1/10s", Rate(1, 10_000, 1), "1/10s"), ("100/1000ms burst 20", Rate(100, 1_000, 20), "100/s burst 20"), ("3/7ms", Rate(3, 7, 42), "3/7ms"),
+        ("100/s", Rate(100, 1_000, 10), "100/s"),
+        ("5/m", Rate(5, 60_000, 1), "5/m"),
+        ("5/min", Rate(5, 60_000, 1), "5/m"),
+        ("1/10s", Rate(1, 10_000, 1), "1/10s"),
+        ("100/1000ms burst 20", Rate(100, 1_000, 20), "100/s burst 20"),
+        ("3/7ms", Rate(3, 7, 42), "3/7ms"),
     ],
-)  # fmt: skip
+)
 def test_rate_is_parsed_and_formatted(text: str, rate: Rate, canonical: str) -> None:
     assert parse("rate", text) == rate
     assert str(rate) == canonical

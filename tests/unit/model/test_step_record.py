@@ -8,17 +8,29 @@ from tq.model.step_record import Kind, StepRecord
 KEY = bytes(range(16))
 
 ROWS = [
-    (step_record.encode_result(KEY, "charge", 12, "application/json", b"1"), StepRecord(Kind.RESULT, KEY, "charge", 12, "application/json", b"1")),
-    (step_record.encode_error(KEY, "charge", 12, ["Declined", "no", ""], [1]), StepRecord(Kind.ERROR, KEY, "charge", 12, error=["Declined", "no", ""], raises=[1])),
+    (
+        step_record.encode_result(KEY, "charge", 12, "application/json", b"1"),
+        StepRecord(Kind.RESULT, KEY, "charge", 12, "application/json", b"1"),
+    ),
+    (
+        step_record.encode_error(KEY, "charge", 12, ["Declined", "no", ""], [1]),
+        StepRecord(Kind.ERROR, KEY, "charge", 12, error=["Declined", "no", ""], raises=[1]),
+    ),
     (step_record.encode_begun(KEY, "charge", KEY), StepRecord(Kind.BEGUN, KEY, "charge", ids=[KEY])),
     (step_record.encode_sleep(KEY, 5, None), StepRecord(Kind.SLEEP, KEY, "sleep", for_ms=5)),
     (step_record.encode_tasks(KEY, "add", [KEY], None, 7), StepRecord(Kind.TASKS, KEY, "add", ids=[KEY], until_ms=7)),
-    (step_record.encode_tasks(KEY, "add", [KEY], has_failed=True), StepRecord(Kind.TASKS, KEY, "add", ids=[KEY], has_failed=True)),
-    (step_record.encode_tasks(KEY, "add", [KEY], is_open=True), StepRecord(Kind.TASKS, KEY, "add", ids=[KEY], is_open=True)),
+    (
+        step_record.encode_tasks(KEY, "add", [KEY], has_failed=True),
+        StepRecord(Kind.TASKS, KEY, "add", ids=[KEY], has_failed=True),
+    ),
+    (
+        step_record.encode_tasks(KEY, "add", [KEY], is_open=True),
+        StepRecord(Kind.TASKS, KEY, "add", ids=[KEY], is_open=True),
+    ),
     (step_record.encode_begun(KEY, "book", KEY, b"of"), StepRecord(Kind.BEGUN, KEY, "book", ids=[KEY], part_of=b"of")),
     (step_record.encode_cut(KEY, "charge", 3), StepRecord(Kind.CUT, KEY, "charge", 3)),
     (step_record.encode_passed([KEY]), StepRecord(Kind.PASSED, b"", "", keys=[KEY])),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("row", "step"), ROWS, ids=range(len(ROWS)))

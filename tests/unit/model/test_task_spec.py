@@ -296,18 +296,24 @@ bare = st.one_of(
     st.tuples(st.binary(min_size=15, max_size=17), st.text(max_size=3), st.binary(max_size=30)),
     st.tuples(st.just(bytes(16)), st.sampled_from(["a", " a", "", "b" * 129]), st.just(b""), st.text(max_size=3)),
     st.tuples(
-        st.just(bytes(16)), st.just("a"), st.one_of(st.just(b"x"), st.just("x")), st.just("q"),
+        st.just(bytes(16)),
+        st.just("a"),
+        st.one_of(st.just(b"x"), st.just("x")),
+        st.just("q"),
         st.one_of(st.integers(-1, 256), st.booleans(), st.just(1.0)),
     ),
     st.tuples(st.just(bytes(16)), st.just("a"), st.just(b""), st.just("q"), st.just(1), st.just({1: 1})),
-).map(cbor.dumps)  # fmt: skip
+).map(cbor.dumps)
 
 
 json_only = st.builds(
     lambda id, type, payload, queue, priority: cbor.dumps([id, type, payload, queue, priority, {1: JSON}]),
-    st.sampled_from([bytes(16), bytes(15), "x"]), st.sampled_from(["t", "", " a"]), st.sampled_from([b"", b"p" * 300, JSON_OPTIONS, "p"]),
-    st.sampled_from(["q", ""]), st.sampled_from([0, 255, 256, -1]),
-)  # fmt: skip
+    st.sampled_from([bytes(16), bytes(15), "x"]),
+    st.sampled_from(["t", "", " a"]),
+    st.sampled_from([b"", b"p" * 300, JSON_OPTIONS, "p"]),
+    st.sampled_from(["q", ""]),
+    st.sampled_from([0, 255, 256, -1]),
+)
 
 
 @settings(max_examples=300)
@@ -397,10 +403,14 @@ def test_option_that_ends_like_json_is_parsed_correctly() -> None:
 @pytest.mark.parametrize(
     "raw",
     [
-        b"\x86" + JSON_OPTIONS, b"\x86" + cbor.dumps(bytes(16)) + JSON_OPTIONS, raw_of(b"p", {1: JSON})[:-1], raw_of(b"p", {1: JSON}) + b"x",
-        b"\x87" + raw_of(b"p", {1: JSON})[1:], b"\x85" + raw_of(b"p", {1: JSON})[1:],
+        b"\x86" + JSON_OPTIONS,
+        b"\x86" + cbor.dumps(bytes(16)) + JSON_OPTIONS,
+        raw_of(b"p", {1: JSON})[:-1],
+        raw_of(b"p", {1: JSON}) + b"x",
+        b"\x87" + raw_of(b"p", {1: JSON})[1:],
+        b"\x85" + raw_of(b"p", {1: JSON})[1:],
     ],
-)  # fmt: skip
+)
 def test_malformed_spec_that_ends_like_json_is_rejected(raw: bytes) -> None:
     with pytest.raises(InvalidRequest):
         parse(raw)

@@ -12,9 +12,13 @@ def copy(
     here: int = 0, whole: int | None = 10, speed: int | None = None, log: int = 0, left_s: int | None = None
 ) -> Any:
     return {
-        "bytes": here, "of_bytes": whole, "bytes_per_s": speed, "log_bytes_per_s": log,
-        "left_ms": None if left_s is None else left_s * 1000, "is_slow": log > (speed or 0),
-    }  # fmt: skip
+        "bytes": here,
+        "of_bytes": whole,
+        "bytes_per_s": speed,
+        "log_bytes_per_s": log,
+        "left_ms": None if left_s is None else left_s * 1000,
+        "is_slow": log > (speed or 0),
+    }
 
 
 def cluster(*statuses: str, **overrides: dict[str, Any]) -> dict[str, Any]:

@@ -105,17 +105,32 @@ def recent_history(**rates: tuple[float, float, float]) -> History:
     ("queues", "failures", "pay", "worst"),
     [
         ([TYPO], [CHARGES], (5.0, 4.1, 0.9), ["now dead pay", "now no_worker emial"]),
-        ([TYPO], [attrs.evolve(CHARGES, lately=(700, 0, 0, 0))], (5.0, 5.0, 0.0), ["today dead pay", "now no_worker emial"]),
+        (
+            [TYPO],
+            [attrs.evolve(CHARGES, lately=(700, 0, 0, 0))],
+            (5.0, 5.0, 0.0),
+            ["today dead pay", "now no_worker emial"],
+        ),
         ([TYPO], [attrs.evolve(CHARGES, dead=3, lately=(3,))], None, ["now no_worker emial", "today dead pay"]),
         # A failure rate of one in a thousand is normal.
         ([], [CHARGES], (900.0, 999.0, 1.0), ["today dead pay"]),
         ([], [attrs.evolve(CHARGES, dead=0, retrying=700)], (5.0, 4.1, 0.9), ["now failing pay"]),
         ([], [attrs.evolve(CHARGES, dead=0, retrying=700)], (900.0, 999.0, 1.0), []),
         # More tasks are affected, or equally many for longer.
-        ([attrs.evolve(TYPO, pending={"normal": 900})], [CHARGES], (5.0, 4.1, 0.9), ["now no_worker emial", "now dead pay"]),
-        ([attrs.evolve(TYPO, pending={"normal": 700})], [CHARGES], (5.0, 4.1, 0.9), ["now no_worker emial", "now dead pay"]),
+        (
+            [attrs.evolve(TYPO, pending={"normal": 900})],
+            [CHARGES],
+            (5.0, 4.1, 0.9),
+            ["now no_worker emial", "now dead pay"],
+        ),
+        (
+            [attrs.evolve(TYPO, pending={"normal": 700})],
+            [CHARGES],
+            (5.0, 4.1, 0.9),
+            ["now no_worker emial", "now dead pay"],
+        ),
     ],
-)  # fmt: skip
+)
 def test_problems_are_ranked_by_affected_tasks(queues: Any, failures: Any, pay: Any, worst: list[str]) -> None:
     problems = list_problems(
         HEALTHY_STATUS, queues, (WORKER,), failures, recent_history(**({} if pay is None else {"pay": pay}))

@@ -38,9 +38,15 @@ def run_program(directory: Path, format_: str, setup: str, end: str = END) -> li
     """Run a program with this logging setup, and return the lines of both standard streams."""
     code = f"FORMAT = {format_!r}{BEGIN}{setup}\n{end}"
     done = subprocess.run(
-        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, cwd=directory,
-        env={**os.environ, "NO_COLOR": "1"}, check=False,
-    )  # fmt: skip
+        [sys.executable, "-c", code],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=60,
+        cwd=directory,
+        env={**os.environ, "NO_COLOR": "1"},
+        check=False,
+    )
     assert done.returncode == 0, done.stdout
     return done.stdout.splitlines()
 

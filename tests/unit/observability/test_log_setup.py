@@ -22,7 +22,10 @@ SECRET = "payload-of-a-customer"
 
 def logged(level: str, format_: str, code: str) -> str:
     """Run ``code`` in a process with configured logging, and return its standard error."""
-    program = f"import structlog; from tq.observability import log_bridge, log_setup; log_setup.configure({level!r}, {format_!r})\n{code}"
+    program = (
+        f"import structlog; from tq.observability import log_bridge, log_setup; log_setup.configure({level!r}, "
+        f"{format_!r})\n{code}"
+    )
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, env={**os.environ, "NO_COLOR": "1"}
     )
@@ -44,7 +47,10 @@ except ValueError:
 
 
 def test_json_log_has_one_object_per_line() -> None:
-    code = 'log = structlog.get_logger().bind(node="n1"); log.info("serves", index=7, raw=b"x"); log.warning("two\\nlines")'
+    code = (
+        'log = structlog.get_logger().bind(node="n1"); log.info("serves", index=7, raw=b"x"); '
+        'log.warning("two\\nlines")'
+    )
     first, second = map(json.loads, logged("info", "json", code).splitlines())
     assert (first["event"], first["level"], first["node"], first["index"]) == ("serves", "info", "n1", 7)
     assert first["raw"] == "b'x'"  # A value that JSON cannot encode is logged as its repr.

@@ -12,7 +12,6 @@ OP = b"\xbb" * 16
 SPEC = bytes.fromhex("8350000102030405060708090a0b0c0d0e0f646563686f4568656c6c6f")
 ERROR = ["INVALID", "id is 1: 16 bytes", False, None, None, "caller", {"field": "id"}]
 
-# fmt: off
 CASES: list[tuple[Message, str]] = [
     (
         m.SetQueue(19, OP, "mail", {"paused": True, "reason": "why"}, "ana"),
@@ -20,12 +19,13 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.SetQueue(19, OP, "mail", {"retry": [3, 5000, 2000, 60000, 200], "max_length": None}, "ana"),
-        "0000003d 11 851350bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb646d61696ca265726574727985031913881907d019ea6018c86a6d61785f6c"
-        "656e677468f663616e61",
+        "0000003d 11 "
+        "851350bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb646d61696ca265726574727985031913881907d019ea6018c86a6d61785f6c656e677468f663616e61",
     ),
     (
         m.SetQueueReply(19, 42, {"paused": {"by": "ana", "since_ms": 5, "reason": None}, "max_length": 7}),
-        "00000033 91 8313182aa266706175736564a362627963616e616873696e63655f6d730566726561736f6ef66a6d61785f6c656e67746807",
+        "00000033 91 "
+        "8313182aa266706175736564a362627963616e616873696e63655f6d730566726561736f6ef66a6d61785f6c656e67746807",
     ),
     (
         m.Hello(0, 1, 1, "tq-python/0.1"),
@@ -36,7 +36,18 @@ CASES: list[tuple[Message, str]] = [
         "0000001b 01 86000103617881666576656e747382636b657966736563726574",
     ),
     (
-        m.HelloReply(0, 1, ["events"], {"frame_bytes_max": 16777216}, 86400000, ID, "n1", "127.0.0.1:7379", "tq/0.1", 1700000000000),
+        m.HelloReply(
+            0,
+            1,
+            ["events"],
+            {"frame_bytes_max": 16777216},
+            86400000,
+            ID,
+            "n1",
+            "127.0.0.1:7379",
+            "tq/0.1",
+            1700000000000,
+        ),
         "0000005a 81 8a000181666576656e7473a16f6672616d655f62797465735f6d61781a010000001a05265c00500001020304"
         "05060708090a0b0c0d0e0f626e316e3132372e302e302e313a373337396674712f302e311b0000018bcfe56800",
     ),
@@ -74,7 +85,9 @@ CASES: list[tuple[Message, str]] = [
         "00000018 09 850250000102030405060708090a0b0c0d0e0f03182af5",
     ),
     (
-        m.GetReply(2, 42, {"state": "completed", "attempt": 1, "progress": 0.5, "tags": ["a"], "result": b"r", "reason": None}),
+        m.GetReply(
+            2, 42, {"state": "completed", "attempt": 1, "progress": 0.5, "tags": ["a"], "result": b"r", "reason": None}
+        ),
         "0000004a 89 8302182aa665737461746569636f6d706c6574656467617474656d7074016870726f6772657373fb3fe00000"
         "00000000647461677381616166726573756c74417266726561736f6ef6",
     ),
@@ -168,21 +181,32 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.Signal(9, SESSION, ID, "pay", "text/plain", b"yes"),
-        "00000038 2a 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f637061796a746578742f706c61696e43796573",
+        "00000038 2a "
+        "860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f637061796a746578742f706c61696e43796573",
     ),
     (
         m.Signal(9, SESSION, "customer-1", "pay", "text/plain", b"yes"),
-        "00000032 2a 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa6a637573746f6d65722d31637061796a746578742f706c61696e43796573",
+        "00000032 2a "
+        "860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa6a637573746f6d65722d31637061796a746578742f706c61696e43796573",
     ),
     (
         m.SignalReply(9, 42, ID, True, False),
         "00000018 aa 8509182a50000102030405060708090a0b0c0d0e0ff5f4",
     ),
-    (m.GetValues(9, ID, "stage", 40, 1000, 42), "00000021 2f 860950000102030405060708090a0b0c0d0e0f65737461676518281903e8182a",),
-    (m.ValuesReply(9, 42, "checkout", 3, [["stage", 41, "application/json", b'"paying"']], None), "00000034 af 8609182a68636865636b6f75740381846573746167651829706170706c69636174696f6e2f6a736f6e482270"
-"6179696e6722f6",),
-    (m.Checkpoint(9, SESSION, [], [[ID, 4096, 1, "stage", "application/json", b'"paying"']]), "0000004c 1b 840950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa80818650000102030405060708090a0b0c0d0e0f1910000165"
-"7374616765706170706c69636174696f6e2f6a736f6e4822706179696e6722",),
+    (
+        m.GetValues(9, ID, "stage", 40, 1000, 42),
+        "00000021 2f 860950000102030405060708090a0b0c0d0e0f65737461676518281903e8182a",
+    ),
+    (
+        m.ValuesReply(9, 42, "checkout", 3, [["stage", 41, "application/json", b'"paying"']], None),
+        "00000034 af 8609182a68636865636b6f75740381846573746167651829706170706c69636174696f6e2f6a736f6e482270"
+        "6179696e6722f6",
+    ),
+    (
+        m.Checkpoint(9, SESSION, [], [[ID, 4096, 1, "stage", "application/json", b'"paying"']]),
+        "0000004c 1b 840950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa80818650000102030405060708090a0b0c0d0e0f1910000165"
+        "7374616765706170706c69636174696f6e2f6a736f6e4822706179696e6722",
+    ),
     (
         m.PeekSignal(9, ID, "pay", 3, 1000, 1700000000000, 42),
         "00000027 2b 870950000102030405060708090a0b0c0d0e0f63706179031903e81b0000018bcfe56800182a",
@@ -193,7 +217,8 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.Resolve(9, SESSION, [[ID, 3]], "charge", "use-recorded", "pay", True),
-        "00000041 27 870950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0f03666368617267656c7573652d7265636f7264656463706179f5",
+        "00000041 27 "
+        "870950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0f03666368617267656c7573652d7265636f7264656463706179f5",
     ),
     (
         m.ResolveReply(9, 42, [[2, None]]),
@@ -212,7 +237,9 @@ CASES: list[tuple[Message, str]] = [
         "0000002d 2c 850950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f1910004400000001",
     ),
     (
-        m.InputsReply(9, 42, [[1, ID, "completed", "text/plain", b"r", None], [2, ID, "dead", None, None, ["E", "m", "t"]]], None),
+        m.InputsReply(
+            9, 42, [[1, ID, "completed", "text/plain", b"r", None], [2, ID, "dead", None, None, ["E", "m", "t"]]], None
+        ),
         "00000053 ac 8409182a82860150000102030405060708090a0b0c0d0e0f69636f6d706c657465646a746578742f706c6169"
         "6e4172f6860250000102030405060708090a0b0c0d0e0f6464656164f6f6836145616d6174f6",
     ),
@@ -331,11 +358,12 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.ExplainReply(8, 42, "no worker runs tasks of type echo", {"ahead": 0}),
-        "00000030 8f 8408182a78216e6f20776f726b65722072756e73207461736b73206f662074797065206563686fa165616865"
-        "616400",
+        "00000030 8f 8408182a78216e6f20776f726b65722072756e73207461736b73206f662074797065206563686fa165616865616400",
     ),
     (
-        m.RegisterWorker(9, SESSION, "host-1-a", ["echo"], ["default", "mail"], {"pid": 7, "version": "0.1", "load": 0.5}),
+        m.RegisterWorker(
+            9, SESSION, "host-1-a", ["echo"], ["default", "mail"], {"pid": 7, "version": "0.1", "load": 0.5}
+        ),
         "00000051 06 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa68686f73742d312d6181646563686f826764656661756c7464"
         "6d61696ca363706964076776657273696f6e63302e31646c6f6164fb3fe0000000000000",
     ),
@@ -386,20 +414,29 @@ CASES: list[tuple[Message, str]] = [
         "00000006 83 830b182c80",
     ),
     (
-        m.TaskResult(12, SESSION, [[ID, 45056, 0, ["text/plain", b"done"]], [ID, 45057, 1, [["ValueError", "no", "trace"], True, None]]]),
+        m.TaskResult(
+            12,
+            SESSION,
+            [[ID, 45056, 0, ["text/plain", b"done"]], [ID, 45057, 1, [["ValueError", "no", "trace"], True, None]]],
+        ),
         "0000006a 04 830c50aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa828450000102030405060708090a0b0c0d0e0f19b00000826a"
         "746578742f706c61696e44646f6e658450000102030405060708090a0b0c0d0e0f19b0010183836a56616c75654572726f72"
         "626e6f657472616365f5f6",
     ),
     (
-        m.TaskResult(12, SESSION, [[ID, 1, 1, [["E", "", ""], False, 5000]], [ID, 2, 2, None], [ID, 3, 3, 60000], [ID, 4, 4, None]]),
+        m.TaskResult(
+            12,
+            SESSION,
+            [[ID, 1, 1, [["E", "", ""], False, 5000]], [ID, 2, 2, None], [ID, 3, 3, 60000], [ID, 4, 4, None]],
+        ),
         "00000074 04 830c50aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa848450000102030405060708090a0b0c0d0e0f010183836145"
         "6060f41913888450000102030405060708090a0b0c0d0e0f0202f68450000102030405060708090a0b0c0d0e0f030319ea60"
         "8450000102030405060708090a0b0c0d0e0f0404f6",
     ),
     (
         m.TaskResult(12, SESSION, [[ID, 1, 1, [["E", "", ""], True, None, True]]]),
-        "00000032 04 830c50aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818450000102030405060708090a0b0c0d0e0f0101848361456060f5f6f5",
+        "00000032 04 "
+        "830c50aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818450000102030405060708090a0b0c0d0e0f0101848361456060f5f6f5",
     ),
     (
         m.ResultReply(12, 45, [0, 1, [2, 4], [2, None]]),
@@ -412,8 +449,7 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.HeartbeatReply(13, [[ID, 45056, 10000]], [[SESSION, 1]], True),
-        "00000031 85 840d818350000102030405060708090a0b0c0d0e0f19b000192710818250aaaaaaaaaaaaaaaaaaaaaaaaaaaa"
-        "aaaa01f5",
+        "00000031 85 840d818350000102030405060708090a0b0c0d0e0f19b000192710818250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa01f5",
     ),
     (
         m.Queues(14, 0),
@@ -565,7 +601,8 @@ CASES: list[tuple[Message, str]] = [
     ),
     (
         m.BackupReply(22, 45, ID, 8, b"digest", b"the data", [["n1", "a:2", "a:1"]]),
-        "00000034 98 8716182d50000102030405060708090a0b0c0d0e0f08466469676573744874686520646174618183626e3163613a3263613a31",
+        "00000034 98 "
+        "8716182d50000102030405060708090a0b0c0d0e0f08466469676573744874686520646174618183626e3163613a3263613a31",
     ),
     (
         m.GiveUp(21, 3),
@@ -686,7 +723,9 @@ CASES: list[tuple[Message, str]] = [
         "00000007 ae 831819182af6",
     ),
     (
-        m.RegisterWorker(2, SESSION, "w", ["echo"], ["a"], manifest=[[["echo", "a", None, [], [], [], None, 1]], [], False]),
+        m.RegisterWorker(
+            2, SESSION, "w", ["echo"], ["a"], manifest=[[["echo", "a", None, [], [], [], None, 1]], [], False]
+        ),
         "00000035 06 8a0250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617781646563686f816161a0f6f6f6838188646563686f6161f680"
         "8080f60180f4",
     ),
@@ -774,7 +813,14 @@ CASES: list[tuple[Message, str]] = [
         "0000002c 41 8250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818350000102030405060708090a0b0c0d0e0f19b000192710",
     ),
     (
-        m.Event(18, [[45, 0, 4, ID, 1700000000000, "mail", "echo", 45056, None], [45, 1, 5, ID, 0, "q", "t", 0, ["a", {"b": 1}]]], False),
+        m.Event(
+            18,
+            [
+                [45, 0, 4, ID, 1700000000000, "mail", "echo", 45056, None],
+                [45, 1, 5, ID, 0, "q", "t", 0, ["a", {"b": 1}]],
+            ],
+            False,
+        ),
         "00000055 42 83128289182d000450000102030405060708090a0b0c0d0e0f1b0000018bcfe56800646d61696c646563686f"
         "19b000f689182d010550000102030405060708090a0b0c0d0e0f006171617400826161a1616201f4",
     ),
@@ -793,4 +839,3 @@ CASES: list[tuple[Message, str]] = [
         "302e313a373338396663616c6c6572a0",
     ),
 ]
-# fmt: on

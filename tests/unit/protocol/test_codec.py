@@ -120,13 +120,23 @@ WRONG_KIND = [
     *[bad(m.Subscribe(1), after=after) for after in (1, [1], [1, 2, 3], [1, None], {})],
     *[item(outcome, ["t", b""]) for outcome in (None, True, 0.5, "0")],
     *[item(0, body) for body in (None, b"", ["t"], ["t", "r"], [b"t", b"r"], ["t", b"r", 1], {"t": b"r"})],
-    *[item(1, body) for body in (None, [], [["E", "m"], False, None], [["E", "m", 1], False, None],
-                                 [["E", "m", "t"], 0, None], [["E", "m", "t"], False, 1.5], ["E", False, None])],
+    *[
+        item(1, body)
+        for body in (
+            None,
+            [],
+            [["E", "m"], False, None],
+            [["E", "m", 1], False, None],
+            [["E", "m", "t"], 0, None],
+            [["E", "m", "t"], False, 1.5],
+            ["E", False, None],
+        )
+    ],
     *[item(2, body) for body in (0, False, [], "")],
     *[item(3, body) for body in (None, 1.5, "5", True)],
     *[item(4, body) for body in (0, [None])],
     *[item(2, None, id=id, fence=fence) for id, fence in (("x" * 16, 1), (None, 1), (ID, None), (ID, True), (ID, "1"))],
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("frame", WRONG_KIND, ids=lambda frame: f"{frame[0]:02x}-{frame[1].hex()[:60]}")
@@ -199,7 +209,7 @@ def test_out_of_range_field_fails_only_its_request(frame: tuple[int, bytes], nam
         (bad(GET, id=None), "GET_TASK.id is null: it must be a byte string"),
         (bad(GET, id=b"\x01\xff"), "GET_TASK.id is h'01ff': it must be a byte string of 16"),
         (bad(SUBMIT, atomic="yes"), 'SUBMIT_TASK.atomic is "yes": it must be a boolean'),
-        (bad(CLAIM, queues=["a", "b", ""]), "item 2 of CLAIM_TASK.queues is \"\""),
+        (bad(CLAIM, queues=["a", "b", ""]), 'item 2 of CLAIM_TASK.queues is ""'),
         (bad(BEAT, tasks=[[ID, 1], [ID]]), "item 1 of HEARTBEAT.tasks is [h'"),
         (bad(RESULT, items=[[ID, 1, 2, None], [ID, 2, 99, None]]), "the outcome in item 1 of TASK_RESULT.items is 99"),
         (bad(RETRY, filter={"queue": None}), 'RETRY_TASKS.filter."queue" is null: it must be non-null'),
@@ -208,7 +218,7 @@ def test_out_of_range_field_fails_only_its_request(frame: tuple[int, bytes], nam
         ((GET.TYPE, cbor.dumps({"id": True})), 'the body of GET_TASK is {"id": true}: it must be the array [rid, id,'),
         (bad(GET, id="x" * 10_000_000), "..."),
     ],
-)  # fmt: skip
+)
 def test_rejections_use_protocol_terms(frame: tuple[int, bytes], fragment: str) -> None:
     with pytest.raises((ProtocolError, InvalidRequest)) as caught:
         decode(*frame)
@@ -331,11 +341,18 @@ def test_decoder_handles_corrupt_frames(frame: bytes, changes: list[tuple[int, i
 
 
 VALUES = st.recursive(
-    st.none() | st.booleans() | st.integers(-(1 << 64), (1 << 64) - 1) | st.text(max_size=5) | st.just(ID) | st.binary(max_size=5)
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 64), (1 << 64) - 1)
+    | st.text(max_size=5)
+    | st.just(ID)
+    | st.binary(max_size=5)
     | st.floats(),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3) | st.binary(max_size=3), inner, max_size=3),
+    lambda inner: (
+        st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3) | st.binary(max_size=3), inner, max_size=3)
+    ),
     max_leaves=8,
-)  # fmt: skip
+)
 
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)

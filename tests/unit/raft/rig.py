@@ -27,15 +27,29 @@ def open_test_journal(
 
 
 def open_node(
-    disk: SimDisk, *, applied: int = 0, sync: SyncStrategy | None = None, segment_bytes: int = SEGMENT_BYTES,
-    tail_bytes: int = 1000, clock: VirtualClock | None = None, peers: list[str] | None = None,
-) -> Node:  # fmt: skip
+    disk: SimDisk,
+    *,
+    applied: int = 0,
+    sync: SyncStrategy | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    tail_bytes: int = 1000,
+    clock: VirtualClock | None = None,
+    peers: list[str] | None = None,
+) -> Node:
     clock = clock or VirtualClock()
     return Node(
-        node_id="n1", peers=peers or [], disk=disk, clock=clock, random=SeededRandom(7),
-        sync=sync or InlineSync(clock), applied_index=applied, election_ms=(600, 1_200), heartbeat_ms=150,
-        segment_bytes=segment_bytes, tail_bytes_max=tail_bytes,
-    )  # fmt: skip
+        node_id="n1",
+        peers=peers or [],
+        disk=disk,
+        clock=clock,
+        random=SeededRandom(7),
+        sync=sync or InlineSync(clock),
+        applied_index=applied,
+        election_ms=(600, 1_200),
+        heartbeat_ms=150,
+        segment_bytes=segment_bytes,
+        tail_bytes_max=tail_bytes,
+    )
 
 
 def open_leader(disk: SimDisk, **options: Any) -> Node:

@@ -31,17 +31,32 @@ class ScriptedPeers:
     """The node n1 with scripted peers n2, n3 and so on. Time advances only in ``wait``."""
 
     def __init__(
-        self, *, size: int = 3, disk: SimDisk | None = None, floor: int = 0, seed: int = 1, segment_bytes: int = 1 << 20,
+        self,
+        *,
+        size: int = 3,
+        disk: SimDisk | None = None,
+        floor: int = 0,
+        seed: int = 1,
+        segment_bytes: int = 1 << 20,
         **options: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.disk = disk or SimDisk()
         self.peers = [f"n{number}" for number in range(2, size + 1)]
         self.clock = clock = ManualClock()
         self.node = Node(
-            node_id="n1", peers=self.peers, disk=self.disk, clock=clock, random=SeededRandom(seed), sync=InlineSync(clock),
-            applied_index=floor, election_ms=ELECTION_MS, heartbeat_ms=150, segment_bytes=segment_bytes,
-            tail_bytes_max=1 << 20, **options,
-        )  # fmt: skip
+            node_id="n1",
+            peers=self.peers,
+            disk=self.disk,
+            clock=clock,
+            random=SeededRandom(seed),
+            sync=InlineSync(clock),
+            applied_index=floor,
+            election_ms=ELECTION_MS,
+            heartbeat_ms=150,
+            segment_bytes=segment_bytes,
+            tail_bytes_max=1 << 20,
+            **options,
+        )
         self.journal = self.node.journal
 
     @property
@@ -154,9 +169,15 @@ def make_entries(first: int, *terms: int) -> tuple[tuple[int, bytes], ...]:
 
 
 def append(
-    term: int, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...] = (), *, commit: int = 1,
-    sequence: int = 1, round_: int = 0,
-) -> Append:  # fmt: skip
+    term: int,
+    prev_index: int,
+    prev_term: int,
+    entries: tuple[tuple[int, bytes], ...] = (),
+    *,
+    commit: int = 1,
+    sequence: int = 1,
+    round_: int = 0,
+) -> Append:
     return Append(term, sequence, round_, 0, prev_index, prev_term, commit, entries)
 
 

@@ -191,9 +191,15 @@ def test_node_votes_once_per_term_across_restarts(harness):
     assert (again.journal.vote, again.sent()) == ("n2", [])
 
 
-@pytest.mark.parametrize(("last_index", "last_term", "granted"), [
-    (9, 1, False), (3, 2, False), (4, 2, True), (2, 3, True),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("last_index", "last_term", "granted"),
+    [
+        (9, 1, False),
+        (3, 2, False),
+        (4, 2, True),
+        (2, 3, True),
+    ],
+)
 def test_vote_requires_up_to_date_log(harness, last_index, last_term, granted):
     harness.replicate(1, 1, 2, term=2)
     harness.sync()

@@ -207,9 +207,16 @@ def test_follower_reports_leader(harness):
     assert (harness.node.term, harness.node.leader_id) == (4, "n3")
 
 
-@pytest.mark.parametrize("message", [
-    append(3, 1, 0, make_entries(2, 3)), RequestVote(3, 9, 3, False), RequestVote(3, 9, 3, True), TimeoutNow(3),
-], ids=lambda message: type(message).__name__)  # fmt: skip
+@pytest.mark.parametrize(
+    "message",
+    [
+        append(3, 1, 0, make_entries(2, 3)),
+        RequestVote(3, 9, 3, False),
+        RequestVote(3, 9, 3, True),
+        TimeoutNow(3),
+    ],
+    ids=lambda message: type(message).__name__,
+)
 def test_stale_request_gets_current_term(harness, message):
     harness.receive("n2", append(4, 1, 0))
     harness.sync()
@@ -220,9 +227,17 @@ def test_stale_request_gets_current_term(harness, message):
     assert (harness.journal.last_index, harness.journal.term, harness.journal.vote) == (1, 4, None)
 
 
-@pytest.mark.parametrize("message", [
-    Ack(3, 1, 0, 0, 9), Reject(3, 1, 0, 0, 9, 9), Vote(3), Stale(3), Lost(3, 9),
-], ids=lambda message: type(message).__name__)  # fmt: skip
+@pytest.mark.parametrize(
+    "message",
+    [
+        Ack(3, 1, 0, 0, 9),
+        Reject(3, 1, 0, 0, 9, 9),
+        Vote(3),
+        Stale(3),
+        Lost(3, 9),
+    ],
+    ids=lambda message: type(message).__name__,
+)
 def test_stale_reply_is_dropped(harness, message):
     harness.receive("n2", append(4, 1, 0))
     harness.sent()
@@ -231,9 +246,19 @@ def test_stale_reply_is_dropped(harness, message):
     assert harness.node.term == 4
 
 
-@pytest.mark.parametrize("message", [
-    Ack(9, 1, 0, 0, 9), Reject(9, 1, 0, 0, 9, 9), Vote(9), Stale(9), Lost(9, 9), TimeoutNow(9), append(9, 5, 5),
-], ids=lambda message: type(message).__name__)  # fmt: skip
+@pytest.mark.parametrize(
+    "message",
+    [
+        Ack(9, 1, 0, 0, 9),
+        Reject(9, 1, 0, 0, 9, 9),
+        Vote(9),
+        Stale(9),
+        Lost(9, 9),
+        TimeoutNow(9),
+        append(9, 5, 5),
+    ],
+    ids=lambda message: type(message).__name__,
+)
 def test_higher_term_makes_leader_step_down(harness, message):
     harness.become_leader()
     harness.receive("n3", message)

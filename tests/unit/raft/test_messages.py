@@ -118,11 +118,23 @@ def test_malformed_message_is_rejected(data):
         decode(data)
 
 
-@pytest.mark.parametrize("entries", [
-    [1], [1, b""], [1, b"\x00x"], [1, b"\x02x"], [1, b"\x03x"], [b"\x01", 1], [-1, b"\x01"], [True, b"\x01"],
-    [1, bytearray(b"\x01")] and [1, "\x01"], [[1, b"\x01"]],
-    [1, b"\x01"] * (limits.PEER_BATCH_ENTRIES_MAX + 1),
-], ids=lambda entries: repr(entries)[:30])  # fmt: skip
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [1],
+        [1, b""],
+        [1, b"\x00x"],
+        [1, b"\x02x"],
+        [1, b"\x03x"],
+        [b"\x01", 1],
+        [-1, b"\x01"],
+        [True, b"\x01"],
+        [1, bytearray(b"\x01")] and [1, "\x01"],
+        [[1, b"\x01"]],
+        [1, b"\x01"] * (limits.PEER_BATCH_ENTRIES_MAX + 1),
+    ],
+    ids=lambda entries: repr(entries)[:30],
+)
 def test_entries_are_checked(entries):
     with pytest.raises(ProtocolError, match=r"entries.*Append"):
         decode(cbor2.dumps([5, 1, 1, 0, 0, 1, 0, 1, entries]))

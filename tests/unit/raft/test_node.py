@@ -243,10 +243,18 @@ def test_node_works_on_real_disk(tmp_path):
 
     def start(applied: int) -> Node:
         return Node(
-            node_id="n1", peers=[], disk=RealDisk(str(tmp_path)), clock=clock, random=RealRandom(),
-            sync=InlineSync(clock), applied_index=applied, election_ms=(600, 1_200), heartbeat_ms=150,
-            segment_bytes=2_000, tail_bytes_max=0,
-        )  # fmt: skip
+            node_id="n1",
+            peers=[],
+            disk=RealDisk(str(tmp_path)),
+            clock=clock,
+            random=RealRandom(),
+            sync=InlineSync(clock),
+            applied_index=applied,
+            election_ms=(600, 1_200),
+            heartbeat_ms=150,
+            segment_bytes=2_000,
+            tail_bytes_max=0,
+        )
 
     node = start(0)
     node.turn()

@@ -94,11 +94,16 @@ EXAMPLES: list[Command] = [
     c.NotesExpire(500),
 ]
 values = st.recursive(
-    st.none() | st.booleans() | st.integers(-(1 << 64), (1 << 64) - 1) | st.floats() | st.text(max_size=3)
-    | st.binary(max_size=3) | st.sampled_from([id_of(1), SESSION, OPERATION]),
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 64), (1 << 64) - 1)
+    | st.floats()
+    | st.text(max_size=3)
+    | st.binary(max_size=3)
+    | st.sampled_from([id_of(1), SESSION, OPERATION]),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=2), inner, max_size=2),
     max_leaves=8,
-)  # fmt: skip
+)
 
 
 def test_every_command_has_an_example() -> None:

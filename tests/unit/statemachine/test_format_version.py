@@ -54,10 +54,15 @@ def test_workflow_commands_require_workflow_format() -> None:
         for more in ([], [True])
     )
     for command, minimum_format, expected in (
-        (plain, 1, 1), (keyed, 3, 3), (chained, 3, WORKFLOW_RULES_FORMAT), (delegation, 3, WORKFLOW_RULES_FORMAT),
-        (failed, 1, 1), (unmet, 4, 4),
-        (c.SubmitGroups([], []), 3, WORKFLOW_RULES_FORMAT), (c.Retry(id_of(1), []), 1, 1),
-    ):  # fmt: skip
+        (plain, 1, 1),
+        (keyed, 3, 3),
+        (chained, 3, WORKFLOW_RULES_FORMAT),
+        (delegation, 3, WORKFLOW_RULES_FORMAT),
+        (failed, 1, 1),
+        (unmet, 4, 4),
+        (c.SubmitGroups([], []), 3, WORKFLOW_RULES_FORMAT),
+        (c.Retry(id_of(1), []), 1, 1),
+    ):
         assert (format_version.required_format([command]), format_version.preferred_format([command])) == (
             minimum_format,
             expected,

@@ -35,10 +35,16 @@ def choose_call(rng: random.Random, key_count: int) -> tuple[Any, ...]:
     keys = [b"%02d" % rng.randrange(key_count) for _ in range(rng.randint(2, 9))]
     bounds = (rng.choice([b"", keys[0]]), rng.choice([None, keys[1]]), rng.randrange(6))
     calls = [
-        ("get", keys[0]), ("get_many", keys), ("first", *keys[:2]), ("scan", *bounds), ("scan_back", *bounds),
-        ("put", keys[0], rng.randbytes(2)), ("put_many", [(key, rng.randbytes(rng.randrange(2))) for key in keys]),
-        ("delete", keys[0]), ("delete_many", keys),
-    ]  # fmt: skip
+        ("get", keys[0]),
+        ("get_many", keys),
+        ("first", *keys[:2]),
+        ("scan", *bounds),
+        ("scan_back", *bounds),
+        ("put", keys[0], rng.randbytes(2)),
+        ("put_many", [(key, rng.randbytes(rng.randrange(2))) for key in keys]),
+        ("delete", keys[0]),
+        ("delete_many", keys),
+    ]
     return ("count",) if rng.random() < 0.01 else rng.choice(calls)
 
 

@@ -104,7 +104,13 @@ def test_out_of_range_numbers_are_rejected() -> None:
 
 def test_all_fixed_keys_fit_the_store() -> None:
     for packed in (
-        k.READY.pack(0, 0, 0, 0, 0), k.timer(0, 0, bytes(16)), k.pack_ended(0, 0, bytes(16)), k.history(bytes(16), 0),
-        k.unique(bytes(20), bytes(16)), k.LOG_TIME, k.CLUSTER, k.SETTINGS,
-    ):  # fmt: skip
+        k.READY.pack(0, 0, 0, 0, 0),
+        k.timer(0, 0, bytes(16)),
+        k.pack_ended(0, 0, bytes(16)),
+        k.history(bytes(16), 0),
+        k.unique(bytes(20), bytes(16)),
+        k.LOG_TIME,
+        k.CLUSTER,
+        k.SETTINGS,
+    ):
         assert 0 < len(packed) <= KEY_BYTES_MAX

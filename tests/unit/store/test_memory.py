@@ -43,9 +43,11 @@ def test_power_loss_reopens_closed_or_failed_store() -> None:
     with pytest.raises(StorageFailed, match="injected"):
         store.checkpoint(2)
     for use in (
-        store.rollback, lambda: store.txn.get(TASKS, b"a"), lambda: store.txn.scan(TASKS, b"", None, 9),
+        store.rollback,
+        lambda: store.txn.get(TASKS, b"a"),
+        lambda: store.txn.scan(TASKS, b"", None, 9),
         lambda: store.txn.put(TASKS, b"c", b"1"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(StorageFailed, match="earlier error"):
             use()
     store.power_loss()

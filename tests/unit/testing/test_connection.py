@@ -20,9 +20,15 @@ class Owner:
         self.world = nodes._runtime
         self.notifications: list[Any] = []
         self.line = ReconnectingConnection(
-            self.world, endpoint, "a test", AddressRotation(parse(self.world.addresses)), self.world.random.fork(),
-            lambda hello: self.notifications.append(f"hello of {hello.node}"), self.notifications.append, lambda: self.notifications.append("lost"),
-        )  # fmt: skip
+            self.world,
+            endpoint,
+            "a test",
+            AddressRotation(parse(self.world.addresses)),
+            self.world.random.fork(),
+            lambda hello: self.notifications.append(f"hello of {hello.node}"),
+            self.notifications.append,
+            lambda: self.notifications.append("lost"),
+        )
         self.world.actors.append(self)
         self.sessions: dict[bytes, int] = {}
 

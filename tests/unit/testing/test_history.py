@@ -47,8 +47,10 @@ def test_history_records_all_requests() -> None:
         assert len(records.grants) == len(records.reports) == 9
         assert len(records.reads) == 5
         assert {change.verb: change.state for change in records.changes} == {
-            "cancel": "cancelled", "retry": "pending", "purge": "completed",
-        }  # fmt: skip
+            "cancel": "cancelled",
+            "retry": "pending",
+            "purge": "completed",
+        }
 
 
 def run_with_corrupted_history(case: str) -> None:

@@ -70,7 +70,8 @@ def test_seed_is_a_fixture_and_is_reported_on_failure(play: Callable[..., pytest
         "def test_seeds(tq_cluster, tq_seed):\n"
         "    assert tq_cluster.seed == tq_seed\n"
         "    if tq_seed == 5:\n"
-        "        tq_cluster._runtime.hosts['n2'].store.txn.put(Table.TASKS, bytes(16), b'the verdict would fail, too')\n"
+        "        tq_cluster._runtime.hosts['n2'].store.txn.put(Table.TASKS, bytes(16), "
+        "b'the verdict would fail, too')\n"
         "    assert tq_seed == 4\n"
     )
     done.assert_outcomes(passed=1, failed=1)

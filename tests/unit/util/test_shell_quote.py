@@ -13,7 +13,24 @@ from typer.main import get_command
 from tq.cli.main import new_app
 from tq.util.shell_quote import command
 
-NAMES = ["mail", "mail (eu)", "a; touch pasted", "$(id)", "it's", '"', "ü 日本", "", "-x", "--all", "a\nb", "\x1b[31m", "a\\b'\t", "a\u202eb", "~", "*"]  # fmt: skip
+NAMES = [
+    "mail",
+    "mail (eu)",
+    "a; touch pasted",
+    "$(id)",
+    "it's",
+    '"',
+    "ü 日本",
+    "",
+    "-x",
+    "--all",
+    "a\nb",
+    "\x1b[31m",
+    "a\\b'\t",
+    "a\u202eb",
+    "~",
+    "*",
+]
 TQ = Path(__file__).parents[3] / "tq"
 
 
@@ -35,9 +52,23 @@ def test_any_name_is_one_shell_word(name: str) -> None:
 
 
 SAFE_EXPRESSIONS = {
-    "job.operation", "members[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes",
-    "node.file", "process.name", "options", "addresses", "_join_addresses(nodes)", "me", "index", "error.index",
-}  # fmt: skip
+    "job.operation",
+    "members[0][0]",
+    "facts['skipped_by'][0]",
+    "heir",
+    "question",
+    "seed",
+    "runs",
+    "nodes",
+    "node.file",
+    "process.name",
+    "options",
+    "addresses",
+    "_join_addresses(nodes)",
+    "me",
+    "index",
+    "error.index",
+}
 """Expressions whose values need no quoting: numbers, validated addresses, and names of files and nodes."""
 COMMANDS = "|".join(sorted(get_command(new_app()).commands))  # type: ignore[attr-defined]
 SUGGESTED_COMMAND = re.compile(rf"(\btq ({COMMANDS})|\bchmod|\bpython -c|\bexport)\b[^;:.,\n]*[ ='\"]$")

@@ -46,14 +46,29 @@ class ClosedLimits(DurableTaskRig):
     [
         (asks, "abc", [[], [["tokens", None, 7]]], COMPLETE, [Settle(PREPAID_CHARGE, {"tokens": 3}, False, None)]),
         (asks, "", [[], [["tokens", None, 7]]], COMPLETE, [Settle(PREPAID_CHARGE, {}, True, None)]),
-        (asks, "a bc", [[], [["tokens", None, 1]]], LIMITED,
-         [Settle(PREPAID_CHARGE, {}, False, None), Acquire(FIRST_REQUEST, (LimitUse("tokens", None, 2),), 0, True, "ask", (("tokens", "rate", "1/s", False),))]),
+        (
+            asks,
+            "a bc",
+            [[], [["tokens", None, 1]]],
+            LIMITED,
+            [
+                Settle(PREPAID_CHARGE, {}, False, None),
+                Acquire(
+                    FIRST_REQUEST, (LimitUse("tokens", None, 2),), 0, True, "ask", (("tokens", "rate", "1/s", False),)
+                ),
+            ],
+        ),
         (spends, "ana", [[["tokens", "ana", 5]], []], COMPLETE, [Settle(TASK_CHARGE, {"tokens": 9}, False, None)]),
-        (spends, "rejected", [[["tokens", "bob", 5]], []], SNOOZE,
-         [Settle(TASK_CHARGE, {}, False, Pause("tokens", "bob", 3_000))]),
+        (
+            spends,
+            "rejected",
+            [[["tokens", "bob", 5]], []],
+            SNOOZE,
+            [Settle(TASK_CHARGE, {}, False, Pause("tokens", "bob", 3_000))],
+        ),
         (spends, "ana", [[], []], LIMITED, []),
     ],
-)  # fmt: skip
+)
 def test_attempt_settles_its_charges(task, text, granted, kind, requests):
     broker = ClosedLimits(task, text)
     broker.requests = []

@@ -807,8 +807,10 @@ def test_permanent_rejection_does_not_stop_a_registered_worker() -> None:
     assert only_message(rig.advance(2 * REJECTED_BACKOFF_MS), m.TaskResult).items == report.items
     assert rig.core.state is WorkerState.RUNNING
     assert [values["error"] for event, values in rig.log_events if event == WORKER_REJECTED_EVENT] == [
-        "the certificate of b:1 has expired", "needs the permission work", "this key was revoked",
-    ], "each is told once"  # fmt: skip
+        "the certificate of b:1 has expired",
+        "needs the permission work",
+        "this key was revoked",
+    ], "each is told once"
 
 
 def test_permanent_rejection_does_not_stop_a_restarted_worker() -> None:

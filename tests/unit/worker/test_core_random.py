@@ -18,8 +18,12 @@ from tq.worker.core import WorkerState
 pytestmark = pytest.mark.slow
 
 ERRORS = [
-    BrokerUnavailable("no"), NotLeader("no"), Backpressure("no", retry_after=1), DiskFull("no", retry_after=1), InternalError("no"),
-]  # fmt: skip
+    BrokerUnavailable("no"),
+    NotLeader("no"),
+    Backpressure("no", retry_after=1),
+    DiskFull("no", retry_after=1),
+    InternalError("no"),
+]
 SLOTS = 5
 STEPS = 400
 

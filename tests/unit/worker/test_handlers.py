@@ -188,8 +188,10 @@ def test_async_handlers_run_on_trio_or_asyncio() -> None:
     handlers.register("asyncio", coroutine, executor="asyncio")
     handlers.register("plain", plain)
     assert [(handler.executor, handler.is_async) for handler in handlers] == [
-        ("async", True), ("asyncio", True), ("thread", False),
-    ]  # fmt: skip
+        ("async", True),
+        ("asyncio", True),
+        ("thread", False),
+    ]
 
 
 def test_missing_import_is_not_reported_as_a_missing_module(folder: Path) -> None:

@@ -92,8 +92,16 @@ async def test_first_middleware_is_outermost(rig: Rig) -> None:
     outcome = await rig.run(Layer("a", rig.log), Layer("b", rig.log))
     assert outcome == (COMPLETE, ["", b"in"])
     assert rig.log == [
-        "a.before", "a.in", "b.before", "b.in", "handler", "b.out", "b.after b'in'", "a.out", "a.after b'in'",
-    ]  # fmt: skip
+        "a.before",
+        "a.in",
+        "b.before",
+        "b.in",
+        "handler",
+        "b.out",
+        "b.after b'in'",
+        "a.out",
+        "a.after b'in'",
+    ]
 
 
 async def test_handler_error_reaches_every_layer(rig: Rig) -> None:

@@ -157,8 +157,10 @@ def test_resources_are_created_in_order_and_closed_in_reverse() -> None:
     log = Log()
     with ExitStack() as stack:
         assert create_resources(NAMES, {name: getattr(log, name) for name in NAMES}, stack) == {
-            "plain": "p", "generator": "g", "context": "c",
-        }  # fmt: skip
+            "plain": "p",
+            "generator": "g",
+            "context": "c",
+        }
         assert log == NAMES
     assert log == CLOSED
 

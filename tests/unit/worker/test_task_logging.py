@@ -132,7 +132,10 @@ def run(server: subprocess.Popen[str], tmp_path: Path) -> Run:
 FORMATS = pytest.mark.parametrize("format_", ["text", "json"])
 THROUGH_LOGGING = "logger_factory=structlog.stdlib.LoggerFactory()"
 WRAPPED = f"structlog.configure([structlog.stdlib.ProcessorFormatter.wrap_for_formatter], {THROUGH_LOGGING})"
-MASKING_PROCESSORS = "structlog.stdlib.ProcessorFormatter(processor=lambda *args: structlog.dev.ConsoleRenderer()(None, '', mask(*args)))"
+MASKING_PROCESSORS = (
+    "structlog.stdlib.ProcessorFormatter(processor=lambda *args: structlog.dev.ConsoleRenderer()(None, '', "
+    "mask(*args)))"
+)
 
 
 @FORMATS
@@ -147,12 +150,16 @@ MASKING_PROCESSORS = "structlog.stdlib.ProcessorFormatter(processor=lambda *args
         ("file(); console(filter=Mask())", "log"),
         ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
         ("structlog.configure([mask, structlog.processors.JSONRenderer()])", "slog"),
-        ("structlog.configure([mask, structlog.dev.ConsoleRenderer()], logger_factory=structlog.PrintLoggerFactory())", "slog"),
+        (
+            "structlog.configure([mask, structlog.dev.ConsoleRenderer()], "
+            "logger_factory=structlog.PrintLoggerFactory())",
+            "slog",
+        ),
         (f"structlog.configure([mask, structlog.processors.JSONRenderer()], {THROUGH_LOGGING})", "slog"),
         (f"{WRAPPED}; console(formatter={MASKING_PROCESSORS})", "slog"),
         (f"{WRAPPED}; file(formatter={MASKING_PROCESSORS})", "slog"),
     ],
-)  # fmt: skip
+)
 def test_redaction_applies_to_the_log_and_the_kept_lines(run: Run, setup: str, logger: str, format_: str) -> None:
     result = run(setup, f"{logger}.info('card SECRET')", format_)
     assert (result.kept.count("card ***"), result.log.count("card ***")) == (1, 1)
@@ -262,9 +269,10 @@ def test_values_do_not_replace_the_fields_of_a_line(run: Run) -> None:
         "console()",
         "console(formatter=logging.Formatter('mine %(message)s'))",
         "queued(console())",
-        "structlog.configure([structlog.dev.ConsoleRenderer(colors=False)], logger_factory=structlog.PrintLoggerFactory())",
+        "structlog.configure([structlog.dev.ConsoleRenderer(colors=False)], "
+        "logger_factory=structlog.PrintLoggerFactory())",
     ],
-)  # fmt: skip
+)
 def test_text_cannot_control_a_terminal_or_begin_a_line(run: Run, setup: str, format_: str) -> None:
     task = r"""
 text = "\x1b]0;title\x07\x1b[8m\x9b2J\r\n2026-01-02T03:04:05Z [error] forged"
@@ -374,7 +382,8 @@ class Pipe:
 log_setup.configure('info', 'json', raw=Pipe())
 worker_log.log_bridge.stdlib_hooks.install()
 start = threading.Barrier(4)
-calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] for each in (log, slog, log, slog)]
+calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] \
+for each in (log, slog, log, slog)]
 threads = [threading.Thread(target=call) for call in calls]
 [thread.start() for thread in threads], [thread.join() for thread in threads]
 """

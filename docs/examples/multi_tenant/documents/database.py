@@ -56,8 +56,10 @@ def start_record(tenant: str, name: str, task_id: str) -> None:
     query(
         "INSERT INTO documents VALUES (?, ?, ?, 'processing') ON CONFLICT DO UPDATE "
         "SET task_id = excluded.task_id, state = excluded.state WHERE task_id != excluded.task_id",
-        tenant, name, task_id,
-    )  # fmt: skip
+        tenant,
+        name,
+        task_id,
+    )
 
 
 def finish_record(tenant: str, name: str, task_id: str, state: str) -> None:

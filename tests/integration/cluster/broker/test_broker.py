@@ -22,10 +22,21 @@ from tq.protocol import messages as m
 
 JSON_LOGS = {**SHORT_LEASES, "log": {"format": "json", "level": "info"}}
 METRICS = {
-    "tq_tasks", "tq_tasks_pending", "tq_tasks_running", "tq_queue_oldest_ready_seconds", "tq_raft_term",
-    "tq_raft_is_leader", "tq_raft_commit_index", "tq_raft_applied_index", "tq_raft_fsync_seconds", "tq_workers",
-    "tq_leases_expired", "tq_stale_results", "tq_disk_free_bytes", "tq_connections",
-}  # fmt: skip
+    "tq_tasks",
+    "tq_tasks_pending",
+    "tq_tasks_running",
+    "tq_queue_oldest_ready_seconds",
+    "tq_raft_term",
+    "tq_raft_is_leader",
+    "tq_raft_commit_index",
+    "tq_raft_applied_index",
+    "tq_raft_fsync_seconds",
+    "tq_workers",
+    "tq_leases_expired",
+    "tq_stale_results",
+    "tq_disk_free_bytes",
+    "tq_connections",
+}
 
 
 def log_records(broker: Broker) -> list[dict[str, Any]]:

@@ -355,7 +355,21 @@ def test_usage_errors_exit_with_2_and_help_lists_the_commands() -> None:
     assert tq_within("--version").stdout.startswith("tq ")
     commands = re.findall(r"^  ([a-z-]+) ", tq_within("--help").stdout, re.MULTILINE)
     assert set(commands) >= {
-        "broker", "worker", "submit", "status", "list", "cancel", "retry", "purge", "workers", "stats", "queue-depth",
-        "bench", "config", "explain", "events", "cluster-status",
-    }  # fmt: skip
+        "broker",
+        "worker",
+        "submit",
+        "status",
+        "list",
+        "cancel",
+        "retry",
+        "purge",
+        "workers",
+        "stats",
+        "queue-depth",
+        "bench",
+        "config",
+        "explain",
+        "events",
+        "cluster-status",
+    }
     assert "Example: tq submit" in tq_within("submit", "--help").stdout

@@ -78,7 +78,11 @@ def test_dev_runs_tasks_reloads_and_cleans_up(sandbox: Sandbox) -> None:
     with Client(dev.address) as client:
         id = client.submit("tasks.say", b"{}", queue="words").id
         assert client.wait(id, 20).result == b'"ONE"'
-        eventually("the completion is printed", lambda: re.search(f"tasks  \\| tasks.say completed after .*{id}", dev.output) is not None, dev.process)  # fmt: skip
+        eventually(
+            "the completion is printed",
+            lambda: re.search(f"tasks  \\| tasks.say completed after .*{id}", dev.output) is not None,
+            dev.process,
+        )
         failed = client.wait(client.submit("tasks.ask", b"{}", queue="words", retry=Retry(max_attempts=1)).id, 20)
         assert (failed.error or [""])[0] == "EOFError", "a task must not be able to read the terminal"
         session_count = dev.output.count("session opened")

@@ -18,9 +18,14 @@ from tq import AsyncClient, Client, testing
 from tq.cli.main import new_app
 
 UNIX_COMMANDS = [
-    ["bench"], ["broker"], ["cluster", "rebuild", "--config", "key"], ["dev"], ["doctor", "--config", "key"],
-    ["restore", "copy.backup", "--config", "key"], ["worker", "tasks"],
-]  # fmt: skip
+    ["bench"],
+    ["broker"],
+    ["cluster", "rebuild", "--config", "key"],
+    ["dev"],
+    ["doctor", "--config", "key"],
+    ["restore", "copy.backup", "--config", "key"],
+    ["worker", "tasks"],
+]
 LIBRARY_MODULES = [
     "tq.testing.plugin",
     "tq.testing.replay",

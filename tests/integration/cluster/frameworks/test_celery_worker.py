@@ -22,9 +22,15 @@ from tq.system import RealRandom
 
 MODULE = "tests.integration.cluster.frameworks.celery_site"
 MAIN_PROCESS_SIGNALS = [
-    "celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger", "celeryd_after_setup", "worker_ready",
-    "worker_shutting_down", "worker_shutdown",
-]  # fmt: skip
+    "celeryd_init",
+    "worker_init",
+    "after_setup_logger",
+    "after_setup_task_logger",
+    "celeryd_after_setup",
+    "worker_ready",
+    "worker_shutting_down",
+    "worker_shutdown",
+]
 """The signals that a worker's main process sends, in order."""
 PROMPT_S = 15.0
 """A timeout for fast operations on a busy machine. It is shorter than the 30 seconds for which a claim waits."""

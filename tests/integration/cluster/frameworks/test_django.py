@@ -46,7 +46,8 @@ def test_worker_command_opens_the_metrics_endpoint(sandbox: Sandbox) -> None:
 def test_worker_command_reports_invalid_settings_and_options(sandbox: Sandbox) -> None:
     (sandbox.folder / "settings.py").write_text(
         f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
-        f'TASKS = {{"default": {{"BACKEND": "{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'
+        'TASKS = {"default": {"BACKEND": '
+        f'"{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'
     )
     for number, (arguments, message) in enumerate(
         [

@@ -41,7 +41,8 @@ def activate(language):
 def read() -> dict:
     connection.cursor().execute("SELECT 1")
     assert framework.default_task_backend.app is app
-    active = translation.get_language(), timezone.get_current_timezone_name(), urls.get_urlconf(), urls.get_script_prefix()
+    active = translation.get_language(), timezone.get_current_timezone_name(), \
+urls.get_urlconf(), urls.get_script_prefix()
     return {"active": list(active), "cache": vars(caches["default"]).setdefault("mark", uuid.uuid4().hex)}
 
 def disconnect():

@@ -281,7 +281,8 @@ def test_celery_calls_are_stored_without_contacting_a_broker(sandbox: Sandbox) -
 
 
 SETTINGS = """
-DATABASES = {{"default": {{"ENGINE": "django.db.backends.postgresql", "NAME": "django", "USER": "tq", "HOST": "{host}"}}}}
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.postgresql", \
+"NAME": "django", "USER": "tq", "HOST": "{host}"}}}}
 INSTALLED_APPS = ["tq.contrib.django"]
 TQ_OUTBOX = "default"
 """

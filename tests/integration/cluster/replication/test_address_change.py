@@ -17,7 +17,11 @@ def test_peers_and_clients_find_a_node_at_its_new_address(sandbox: Sandbox) -> N
     ports = find_free_ports(3)
     new = Broker(sandbox.folder, {}, moved.name, (ports[0], ports[1], ports[2]))
     sandbox.processes.append(new)
-    for old, replacement in ((moved.address, new.address), (moved.peer_address, new.peer_address), (moved.metrics_address, new.metrics_address)):  # fmt: skip
+    for old, replacement in (
+        (moved.address, new.address),
+        (moved.peer_address, new.peer_address),
+        (moved.metrics_address, new.metrics_address),
+    ):
         text = text.replace(old, replacement)
     config_of(new).write_text(text)
     new.start_ready()

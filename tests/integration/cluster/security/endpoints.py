@@ -172,7 +172,10 @@ ROWS: dict[str, Arguments] = {
     "complete_task": on_object(Shop.promise),
     "complete_promise": lambda shop, _queue: ({"name": "wage", "key": shop.name()}, {}),
     "signal_task": lambda shop, queue: ({"id": shop.task(queue), "name": "stop"}, {}),
-    "send_signal": lambda shop, queue: ({"name": "stop"}, {"start": {"type": "wage", "queue": queue, "unique": shop.name()}}),
+    "send_signal": lambda shop, queue: (
+        {"name": "stop"},
+        {"start": {"type": "wage", "queue": queue, "unique": shop.name()}},
+    ),
     "cancel_task": on_object(Shop.task),
     "retry_task": on_object(Shop.finished_task),
     "resolve_task": lambda shop, queue: ({"id": shop.task(queue)}, {"action": "skip"}),
@@ -196,7 +199,10 @@ ROWS: dict[str, Arguments] = {
     "list_failures": plain(),
     "list_crons": plain(),
     "get_cron": on_object(Shop.cron, "name"),
-    "set_cron": lambda shop, queue: ({"name": shop.cron(queue)}, {"expression": "@hourly", "task": {"type": "t", "queue": "shop" if queue == HIDDEN else queue}}),
+    "set_cron": lambda shop, queue: (
+        {"name": shop.cron(queue)},
+        {"expression": "@hourly", "task": {"type": "t", "queue": "shop" if queue == HIDDEN else queue}},
+    ),
     "remove_cron": on_object(Shop.cron, "name"),
     "run_cron": on_object(Shop.cron, "name"),
     "pause_cron": on_object(Shop.cron, "name"),
@@ -216,13 +222,25 @@ ROWS: dict[str, Arguments] = {
     "open_session": lambda _shop, queue: ({}, {"types": ["wage"], "queues": [queue]}),
     "close_session": on_session(),
     "claim_tasks": on_session(seq=1, max=5),
-    "report_results": on_session(results=lambda shop, queue: [{"id": shop.task(queue), "fence": "1", "outcome": "released"}]),
+    "report_results": on_session(
+        results=lambda shop, queue: [{"id": shop.task(queue), "fence": "1", "outcome": "released"}]
+    ),
     "send_heartbeat": on_session(),
     "report_progress": on_session(task=Shop.task, fence="1", done=1),
     "keep_checkpoint": on_session(task=Shop.task, fence="1", data_base64="eA=="),
-}  # fmt: skip
+}
 
 PAGES = (
-    "/", "/queues", "/tasks", "/tasks?state=dead", "/tasks?tag=wage", "/jobs", "/failures", "/crons", "/workers", "/cluster",
-    "/queues/shop", "/limits",
-)  # fmt: skip
+    "/",
+    "/queues",
+    "/tasks",
+    "/tasks?state=dead",
+    "/tasks?tag=wage",
+    "/jobs",
+    "/failures",
+    "/crons",
+    "/workers",
+    "/cluster",
+    "/queues/shop",
+    "/limits",
+)

@@ -65,12 +65,38 @@ def test_web_ui_never_echoes_a_key(shop: Shop, key: str) -> None:
 
 
 COMMANDS = (
-    "list --tag {key}", "list --queue {key}", "status {key}", "explain {key}", "cancel {key}", "cancel --queue {key} --yes", "retry --type {key} --yes",
-    "queues pause {key}", "queues pause shop --reason {key}", "queues set {key} --max-length 5", "submit --type {key}", "submit --type t --queue {key}",
-    "submit --type t --tag {key}", "submit --type t --id {key}", "cron set {key} @daily --type t", "cron show {key}", "workers drain {key}",
-    "events {key}", "jobs show {key}", "keys create --name {key}", "audit --by {key}", "{key}", "queues {key}", "--{key}", "list --{key}", "list --limit {key}",
-    "keys revoke {key} --yes", "keys rotate {key}", "queues --brokers {key}", "queues --brokers tq://:{key}x@127.0.0.1:1", "queues --timeout {key}",
-)  # fmt: skip
+    "list --tag {key}",
+    "list --queue {key}",
+    "status {key}",
+    "explain {key}",
+    "cancel {key}",
+    "cancel --queue {key} --yes",
+    "retry --type {key} --yes",
+    "queues pause {key}",
+    "queues pause shop --reason {key}",
+    "queues set {key} --max-length 5",
+    "submit --type {key}",
+    "submit --type t --queue {key}",
+    "submit --type t --tag {key}",
+    "submit --type t --id {key}",
+    "cron set {key} @daily --type t",
+    "cron show {key}",
+    "workers drain {key}",
+    "events {key}",
+    "jobs show {key}",
+    "keys create --name {key}",
+    "audit --by {key}",
+    "{key}",
+    "queues {key}",
+    "--{key}",
+    "list --{key}",
+    "list --limit {key}",
+    "keys revoke {key} --yes",
+    "keys rotate {key}",
+    "queues --brokers {key}",
+    "queues --brokers tq://:{key}x@127.0.0.1:1",
+    "queues --timeout {key}",
+)
 
 
 def test_commands_never_echo_a_key(shop: Shop, key: str) -> None:

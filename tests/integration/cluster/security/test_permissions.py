@@ -146,10 +146,26 @@ def test_pages_reveal_nothing_about_other_queues(shop: Shop, role: str) -> None:
 
 
 COMMANDS = (
-    ("list",), ("list", "--tag", "wage"), ("queues",), ("workers",), ("cron",), ("jobs",), ("failures",), ("stats",), ("history",),
-    ("doctor",), ("cluster-status",), ("queue-depth", "shop"), ("queues", "set", "salarie", "--max-length", "5"), ("cancel", "--queue", "salarie", "--yes"),
-    ("submit", "--type", "wag", "--queue", "shop"), ("workers", "drain", "wag"), ("cron", "show", "wag"), ("limits",), ("limits", "show", "salarie"),
-)  # fmt: skip
+    ("list",),
+    ("list", "--tag", "wage"),
+    ("queues",),
+    ("workers",),
+    ("cron",),
+    ("jobs",),
+    ("failures",),
+    ("stats",),
+    ("history",),
+    ("doctor",),
+    ("cluster-status",),
+    ("queue-depth", "shop"),
+    ("queues", "set", "salarie", "--max-length", "5"),
+    ("cancel", "--queue", "salarie", "--yes"),
+    ("submit", "--type", "wag", "--queue", "shop"),
+    ("workers", "drain", "wag"),
+    ("cron", "show", "wag"),
+    ("limits",),
+    ("limits", "show", "salarie"),
+)
 
 
 def test_commands_reveal_nothing_about_other_queues(shop: Shop) -> None:
@@ -166,11 +182,15 @@ def test_commands_reveal_nothing_about_other_queues(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("command", "field"),
     [
-        (("cancel", "--queue", OTHER, "--yes"), 0), (("queues", "pause", OTHER), 1), (("queues", "set", OTHER, "--max-length", "77"), 1),
-        (("cron", "pause", "{cron}"), 2), (("cron", "run", "{cron}"), 0), (("cron", "remove", "{cron}", "--yes"), 2),
+        (("cancel", "--queue", OTHER, "--yes"), 0),
+        (("queues", "pause", OTHER), 1),
+        (("queues", "set", OTHER, "--max-length", "77"), 1),
+        (("cron", "pause", "{cron}"), 2),
+        (("cron", "run", "{cron}"), 0),
+        (("cron", "remove", "{cron}", "--yes"), 2),
         (("workers", "drain", "{session}"), None),
     ],
-)  # fmt: skip
+)
 def test_operate_permission_is_enough_for_operator_commands(
     shop: Shop, command: tuple[str, ...], field: int | None
 ) -> None:

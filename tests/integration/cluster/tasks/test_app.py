@@ -139,8 +139,14 @@ def test_mismatched_payload_without_a_content_type_fails_permanently(worker: Pro
 
 def test_task_is_submitted_from_the_cli(worker: Process, shared_broker: Broker) -> None:
     completed = tq(
-        "submit", "--type", "tests.integration.cluster.tasks.app_tasks.on_trio", "--payload", '{"n": 7}', "--wait", brokers=shared_broker.address
-    )  # fmt: skip
+        "submit",
+        "--type",
+        "tests.integration.cluster.tasks.app_tasks.on_trio",
+        "--payload",
+        '{"n": 7}',
+        "--wait",
+        brokers=shared_broker.address,
+    )
     assert (completed.returncode, completed.stdout.strip()) == (0, '"trio 7"'), completed.stderr
 
 
@@ -194,9 +200,14 @@ def test_worker_uses_the_brokers_of_its_app(sandbox: Sandbox, shared_broker: Bro
     worker = sandbox.process("shop", argv, path=[ROOT], environ={"TQ_BROKERS": "127.0.0.1:1"})
     worker.start()
     completed = subprocess.run(
-        [sys.executable, "shop.py"], cwd=sandbox.folder, capture_output=True, text=True, timeout=60, check=False,
+        [sys.executable, "shop.py"],
+        cwd=sandbox.folder,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
-    )  # fmt: skip
+    )
     assert (completed.returncode, completed.stdout) == (0, "sold tea\n"), completed.stderr
     assert worker.stop() == 0
 

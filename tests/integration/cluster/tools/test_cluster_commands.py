@@ -50,8 +50,12 @@ def cluster_toml(ports: list[int]) -> str:
 def run(module: str, file: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", f"cluster.{module}", "--file", str(file), *arguments],
-        cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+        check=False,
+    )
 
 
 def run_successfully(module: str, file: Path, *arguments: str) -> str:

@@ -84,9 +84,16 @@ def test_stored_values_are_followed(proto: Any, stub: Stub, broker: Broker, queu
 
 def test_task_lifecycle_from_submission_to_result(proto: Any, stub: Stub, queue: str) -> None:
     task = proto.Task(
-        type="h", payload=b'{"n": 1}', content_type="application/json", queue=queue, idempotency_key=queue, tags=["a"],
-        headers={"x": "y"}, retry=proto.Retry(max_attempts=2), priority=0,
-    )  # fmt: skip
+        type="h",
+        payload=b'{"n": 1}',
+        content_type="application/json",
+        queue=queue,
+        idempotency_key=queue,
+        tags=["a"],
+        headers={"x": "y"},
+        retry=proto.Retry(max_attempts=2),
+        priority=0,
+    )
     first, again = stub.SubmitTask(task), stub.SubmitTask(task)
     assert (first.outcome, again.outcome, again.id) == ("created", "duplicate", first.id)
     session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
@@ -139,8 +146,10 @@ def test_promise_is_completed_by_id_or_key(proto: Any, stub: Stub, queue: str) -
     assert (json.loads(result.data), result.content_type) == ({"by": "ana"}, "application/json")
     assert_rejected(
         lambda: stub.CompleteTask(proto.CompleteTaskRequest(id=first, result=b"1")),
-        "FAILED_PRECONDITION", "CONFLICT", "",
-    )  # fmt: skip
+        "FAILED_PRECONDITION",
+        "CONFLICT",
+        "",
+    )
     assert stub.CompleteTask(proto.CompleteTaskRequest(id=second, error="nobody is here")).state == "dead"
     assert stub.GetTask(proto.GetTaskRequest(id=second)).error.message == "nobody is here"
     photo = {"result": b"\xff", "content_type": "image/png"}
@@ -294,10 +303,14 @@ def test_public_listeners_require_tls_and_a_key_and_reload_certificates(
     old, new = Signer(tmp_path, "old"), Signer(tmp_path, "new")
     tls, (new_cert, new_key) = old.section(), new.pair("127.0.0.1")
     grpc_port, port = find_free_ports(2)
-    broker = sandbox.broker({
-        "tls": tls, "auth": {"required": "true"},
-        "grpc": {"listen": f"0.0.0.0:{grpc_port}"}, "http": {"listen": f"0.0.0.0:{port}"},
-    })  # fmt: skip
+    broker = sandbox.broker(
+        {
+            "tls": tls,
+            "auth": {"required": "true"},
+            "grpc": {"listen": f"0.0.0.0:{grpc_port}"},
+            "http": {"listen": f"0.0.0.0:{port}"},
+        }
+    )
     broker.start()
     assert_key_required(proto, grpc_port, old)
     assert serves_https(port, old)

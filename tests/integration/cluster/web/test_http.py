@@ -78,7 +78,12 @@ def test_named_limit_is_set_used_paused_and_deleted(web: WebServer, queue: str) 
     assert web.request("GET", f"/scale?queue={queue}").json["blocked"] == 2
     assert web.request("POST", f"{path}/resume", {"key": "acme"}).json["limit"]["keys"][0]["resumes_at"] is None
     assert queue in [limit["name"] for limit in web.request("GET", "/limits").json["items"]]
-    for body, status in (({}, 400), ({"rate": "1/s", "quota": "1/d"}, 400), ({"quota": "1/999d"}, 400), ({"rate": "1/s"}, 409)):  # fmt: skip
+    for body, status in (
+        ({}, 400),
+        ({"rate": "1/s", "quota": "1/d"}, 400),
+        ({"quota": "1/999d"}, 400),
+        ({"rate": "1/s"}, 409),
+    ):
         assert web.request("PUT", path, body).status == status, body
     for id in (first, second):
         web.request("POST", f"/tasks/{id}/cancel")

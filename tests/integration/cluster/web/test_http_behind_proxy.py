@@ -59,8 +59,13 @@ def test_prefix_may_equal_one_of_the_routes(shared_sandbox: Sandbox, shared_brok
     web = start_web_server(shared_sandbox, shared_broker, "--path-prefix", prefix)
     id = web.submit("t", "tasks")
     screens = {
-        "/": "", "/tasks": "Tasks", f"/tasks/{id}": "t ", "/queues": "Queues", "/queues/mail": "mail", "/queues/~?name=tasks": "tasks",
-    }  # fmt: skip
+        "/": "",
+        "/tasks": "Tasks",
+        f"/tasks/{id}": "t ",
+        "/queues": "Queues",
+        "/queues/mail": "mail",
+        "/queues/~?name=tasks": "tasks",
+    }
     for path, title in screens.items():
         responses = [web.request("GET", f"/{path}", X_Forwarded_Prefix=prefix), web.request("GET", f"/{prefix}{path}")]
         if path != "/":

@@ -64,10 +64,13 @@ def backends() -> tuple[str, str]:
 def broker(shared_sandbox: Sandbox, backends: tuple[str, str]) -> Broker:
     key = shared_sandbox.folder / "admin.key"
     assert tq("keys", "new", str(key)).returncode == 0
-    broker = shared_sandbox.broker({
-        "auth": {"required": "true", "admin_key_file": str(key)},
-        "http": {"listen": backends[0], "hosts": NAME}, "grpc": {"listen": backends[1]},
-    })  # fmt: skip
+    broker = shared_sandbox.broker(
+        {
+            "auth": {"required": "true", "admin_key_file": str(key)},
+            "http": {"listen": backends[0], "hosts": NAME},
+            "grpc": {"listen": backends[1]},
+        }
+    )
     broker.start_ready()
     return broker
 

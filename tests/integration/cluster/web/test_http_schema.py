@@ -82,9 +82,13 @@ def test_operation_conforms_to_the_openapi_document(
 ) -> None:
     @given(case=operations[name].as_strategy(generation_mode=mode))
     @settings(
-        max_examples=EXAMPLES, derandomize=True, deadline=None, database=None, phases=[Phase.generate],
+        max_examples=EXAMPLES,
+        derandomize=True,
+        deadline=None,
+        database=None,
+        phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
-    )  # fmt: skip
+    )
     def check(case: Any) -> None:
         if case.headers:
             case.headers.pop("Idempotency-Key", None)  # Reusing a key for different tasks would be a conflict.

@@ -89,7 +89,8 @@ def test_each_page_fits_the_viewport(page: Page, path: str, width: int) -> None:
     assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-OUTSIDE: Any = """width => [...document.querySelectorAll("main :is(button, a, td, th, input, select):not([type=hidden])")]
+OUTSIDE: Any = """\
+width => [...document.querySelectorAll("main :is(button, a, td, th, input, select):not([type=hidden])")]
     .filter(part => part.getBoundingClientRect().right > width + 1).map(part => part.textContent)"""
 
 
@@ -174,7 +175,15 @@ def test_user_data_is_escaped(page: Page, web: WebServer, queue: str) -> None:
     for path in ["/workers", *SCREENS]:  # Data from other tests may push this test's data off these pages.
         open_page(path)
     of_type = f"type={quote(HOSTILE)}"
-    for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={encoded}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
+    for path in [
+        f"/tasks/{id}",
+        f"/tasks/{failed}",
+        f"/queues/~?name={encoded}",
+        f"/tasks?{of_type}",
+        f"/bulk/retry_tasks?{of_type}",
+        "/crons",
+        "/keys",
+    ]:
         assert "<img src=x" in open_page(path), path
     eventually("the failure list is refreshed", lambda: "<img src=x" in open_page("/failures"), web.process)
     not_found = web.request("GET", f"//search?q={quote(HOSTILE)}x")

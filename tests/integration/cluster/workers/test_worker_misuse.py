@@ -193,7 +193,7 @@ def test_blocking_handler_is_logged_and_does_not_delay_the_drain(
     environ = {"TQ_TEST_LOG": str(log), "PYTHONSAFEPATH": "1"}
     worker = shared_sandbox.worker(
         shared_broker, "tasks", "--queues", "held", "--drain", "1", name=mode, environ=environ
-    )  # fmt: skip
+    )
     worker.start()
     other = client.submit("tasks.ends_meanwhile", queue="held").id
     eventually("the other task is running", lambda: client.get(other).state == "running", worker)

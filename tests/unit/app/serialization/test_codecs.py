@@ -104,10 +104,14 @@ def test_result_is_decoded_by_content_type() -> None:
 @pytest.mark.parametrize(
     ("data", "expected_text"),
     [
-        (b"{", "the payload is not valid JSON"), (b"\xff", "the payload is not valid JSON"), (b"[1]", "must be a JSON object"), (b'{"body":NaN}', "NaN is not valid JSON"),
-        (b"[" * 100_000, "the payload is not valid JSON"), (b'{"body":5}', "argument 'body': must be str, not a number"),
+        (b"{", "the payload is not valid JSON"),
+        (b"\xff", "the payload is not valid JSON"),
+        (b"[1]", "must be a JSON object"),
+        (b'{"body":NaN}', "NaN is not valid JSON"),
+        (b"[" * 100_000, "the payload is not valid JSON"),
+        (b'{"body":5}', "argument 'body': must be str, not a number"),
     ],
-)  # fmt: skip
+)
 def test_invalid_payload_is_rejected(data: bytes, expected_text: str) -> None:
     with pytest.raises(InvalidRequest, match=expected_text):
         CODEC.decode(data, JSON, SEND)

@@ -80,14 +80,18 @@ def nested(value, depth):
         (Order, Order("paid"), Order(Status.PAID, Decimal(0))),
         (Tree, nested(0, 25), nested(Decimal(0), 25)),
         (datetime, pd.Timestamp(NOON), NOON),
-        (datetime, pd.Timestamp("2026-10-25T01:30Z").tz_convert("Europe/Berlin"), datetime.fromisoformat("2026-10-25T02:30+01:00")),
+        (
+            datetime,
+            pd.Timestamp("2026-10-25T01:30Z").tz_convert("Europe/Berlin"),
+            datetime.fromisoformat("2026-10-25T02:30+01:00"),
+        ),
         (timedelta, pd.Timedelta("-1.5s"), timedelta(seconds=-1.5)),
         (list[Row], pd.DataFrame({"at": [NOON]}).to_dict("records"), [{"at": NOON}]),
         (Run, Run(at=pd.Timestamp(NOON), metrics={"n": np.int64(1)}), Run(at=NOON, metrics={"n": 1})),
         (Any, {np.str_("n"): [np.int64(1), np.True_, np.float32(0.5)]}, {"n": [1, True, 0.5]}),
         (Counter[str], Counter(a=np.int64(1)), Counter(a=1)),
     ],
-)  # fmt: skip
+)
 def test_value_is_encoded_like_its_converted_form(hint, value, expected):
     before = repr(value)
     assert encode_coercing(CODEC, value, hint) == CODEC.encode(expected, hint)

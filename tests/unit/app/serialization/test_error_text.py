@@ -13,8 +13,15 @@ def test_location_formatting() -> None:
 def test_value_formatting() -> None:
     assert [with_article(kind) for kind in (int, set, object, Item)] == ["an int", "a set", "an object", "an Item"]
     assert [json_type_name(value) for value in ("", 1, 1.5, True, None, [], {}, {1})] == [
-        "a string", "a number", "a number", "true or false", "null", "a list", "an object", "a set",
-    ]  # fmt: skip
+        "a string",
+        "a number",
+        "a number",
+        "true or false",
+        "null",
+        "a list",
+        "an object",
+        "a set",
+    ]
     assert short_repr("x" * 100) == "'" + "x" * 76 + "..."
     assert short_repr(5) == "5"
 

@@ -22,9 +22,23 @@ class Name(str):
 
 
 CARRIED: list[Any] = [
-    None, True, 0, -(2**70), 1.5, 1e308, "", "ünïcode \U0001f600", [], {}, [1, "a", None], {"a": {"b": [1.5, [], {}]}},
-    {"": 1, "a b": 2}, [[[]]], Name("x"), [Name("x")],
-]  # fmt: skip
+    None,
+    True,
+    0,
+    -(2**70),
+    1.5,
+    1e308,
+    "",
+    "ünïcode \U0001f600",
+    [],
+    {},
+    [1, "a", None],
+    {"a": {"b": [1.5, [], {}]}},
+    {"": 1, "a b": 2},
+    [[[]]],
+    Name("x"),
+    [Name("x")],
+]
 
 
 @pytest.mark.parametrize("value", CARRIED, ids=repr)

@@ -43,10 +43,19 @@ class Kind(enum.IntEnum):
 @pytest.mark.parametrize(
     ("sent", "back"),
     [
-        (1, 1), ("a", "a"), (None, None), ([1, 2], (1, 2)), ((1,), [1]), ({"a": 1}, OrderedDict(a=1)), (Text("a"), "a"),
-        (Point(1, [2]), Point(1, [2])), (Bag([Point(1)]), Bag([Point(1)])), ([], []), (2, 2.0),
+        (1, 1),
+        ("a", "a"),
+        (None, None),
+        ([1, 2], (1, 2)),
+        ((1,), [1]),
+        ({"a": 1}, OrderedDict(a=1)),
+        (Text("a"), "a"),
+        (Point(1, [2]), Point(1, [2])),
+        (Bag([Point(1)]), Bag([Point(1)])),
+        ([], []),
+        (2, 2.0),
     ],
-)  # fmt: skip
+)
 def test_equivalent_values_have_no_difference(sent: Any, back: Any) -> None:
     assert find_difference(sent, back) is None
 

@@ -107,8 +107,13 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     (uuid.UUID, "00000000-0000-0000-0000-000000000001", "", "must be UUID, not a str"),
     # Unserializable types
     (logging.Logger, logging.getLogger(), "", "the type Logger cannot be serialized as JSON"),
-    (UnresolvedHint("Hidden", "name 'Hidden' is not defined"), 1, "", "the type Hidden cannot be found (name 'Hidden' is not defined)"),
-]  # fmt: skip
+    (
+        UnresolvedHint("Hidden", "name 'Hidden' is not defined"),
+        1,
+        "",
+        "the type Hidden cannot be found (name 'Hidden' is not defined)",
+    ),
+]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +151,7 @@ ARRIVED: list[tuple[Any, Any, str, str]] = [
     (datetime.timedelta, 1e300, "", "cannot be read as timedelta"),
     (Point, {"x": 1}, "", "must be a list"),
     (Cat | Dog, {"fins": 2}, "", "does not match"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("hint", "plain", "location", "expected_text"), ARRIVED, ids=lambda part: str(part)[:50])
@@ -206,12 +211,21 @@ def test_any_value_round_trips_or_is_rejected(value: Any, hint: Any) -> None:
 @pytest.mark.parametrize(
     ("hint", "value", "is_flat"),
     [
-        (list[int], [1, True, 2**70], True), (list[str], ["a"] * 1000, True), (list[float], [1.5, 2, -0.0], True), (Sequence[str], ["a"], True),
-        (dict[str, int], {"a": 1}, True), (Mapping[str, float], {"a": 1.5}, True),
-        (list[float], [1.5, float("nan")], False), (list[int], [1.5], False), (list[int], (1,), False), (dict[str, int], {1: 1}, False),
-        (dict[str, int], {"a": "b"}, False), (list[int], ["1"], False), (list[float], ["1"], False),
+        (list[int], [1, True, 2**70], True),
+        (list[str], ["a"] * 1000, True),
+        (list[float], [1.5, 2, -0.0], True),
+        (Sequence[str], ["a"], True),
+        (dict[str, int], {"a": 1}, True),
+        (Mapping[str, float], {"a": 1.5}, True),
+        (list[float], [1.5, float("nan")], False),
+        (list[int], [1.5], False),
+        (list[int], (1,), False),
+        (dict[str, int], {1: 1}, False),
+        (dict[str, int], {"a": "b"}, False),
+        (list[int], ["1"], False),
+        (list[float], ["1"], False),
     ],
-)  # fmt: skip
+)
 def test_flat_containers_pass_through(hint: Any, value: Any, is_flat: bool) -> None:
     carrier = build_converter(hint)
     if is_flat:
@@ -233,7 +247,8 @@ def test_qualifiers_are_unwrapped() -> None:
 def test_type_aliases_round_trip() -> None:
     names: dict[str, Any] = {"Item": Item}
     exec(
-        "type Cart = list[Item]\ntype Text = str\ntype Pair[T] = tuple[T, T]\ntype Json = dict[str, Json] | list[Json] | int",
+        "type Cart = list[Item]\ntype Text = str\ntype Pair[T] = tuple[T, T]\n"
+        "type Json = dict[str, Json] | list[Json] | int",
         names,
     )
     assert travel(names["Json"], {"a": [1, {"b": []}]}) == {"a": [1, {"b": []}]}

@@ -209,37 +209,96 @@ def tree() -> Tree:
 
 CARRIED: list[tuple[Any, list[Any]]] = [
     # Enumerations
-    (Text, [Text.A]), (Choices, [Choices.NEW]), (Number, [Number.ONE]), (Odd, list(Odd)), (May, [May.READ, May.READ | May.WRITE, May(0)]),
-    (dict[Text, int], [{Text.A: 1}]), (dict[Number, Text], [{Number.ONE: Text.B}]),
+    (Text, [Text.A]),
+    (Choices, [Choices.NEW]),
+    (Number, [Number.ONE]),
+    (Odd, list(Odd)),
+    (May, [May.READ, May.READ | May.WRITE, May(0)]),
+    (dict[Text, int], [{Text.A: 1}]),
+    (dict[Number, Text], [{Number.ONE: Text.B}]),
     # Numbers
-    (int, [2**64, -(10**4000)]), (decimal.Decimal, [decimal.Decimal(text) for text in ("1.10", "-0", "1E+5", "NaN", "sNaN", "-Infinity")]),
-    (fractions.Fraction, [fractions.Fraction(1, 3)]), (complex, [1 + 2j, complex(-0.0, 1), complex("nan")]), (float, [-0.0, 1e308]),
+    (int, [2**64, -(10**4000)]),
+    (decimal.Decimal, [decimal.Decimal(text) for text in ("1.10", "-0", "1E+5", "NaN", "sNaN", "-Infinity")]),
+    (fractions.Fraction, [fractions.Fraction(1, 3)]),
+    (complex, [1 + 2j, complex(-0.0, 1), complex("nan")]),
+    (float, [-0.0, 1e308]),
     # Time
-    (dt.date, [dt.date(1, 1, 1)]), (dt.time, [dt.time(2, 30, fold=1), dt.time(2, 30, tzinfo=dt.UTC)]),
-    (dt.timedelta, [dt.timedelta(microseconds=-1), dt.timedelta.max, dt.timedelta.min, dt.timedelta(days=10**8, microseconds=1)]),
+    (dt.date, [dt.date(1, 1, 1)]),
+    (dt.time, [dt.time(2, 30, fold=1), dt.time(2, 30, tzinfo=dt.UTC)]),
+    (
+        dt.timedelta,
+        [dt.timedelta(microseconds=-1), dt.timedelta.max, dt.timedelta.min, dt.timedelta(days=10**8, microseconds=1)],
+    ),
     # Types that are written as strings
-    (uuid.UUID, [ID]), (Path, [Path("a/b")]), (PurePosixPath, [PurePosixPath("/a")]), (os.PathLike[str], [Path("a")]), (bytearray, [bytearray(b"a")]),
-    (ipaddress.IPv4Address, [ipaddress.ip_address("10.0.0.1")]), (ipaddress.IPv6Network, [ipaddress.ip_network("::/8")]),
-    (UserId, [ID]), (typing.Annotated[uuid.UUID, ["unhashable"]], [ID]),
+    (uuid.UUID, [ID]),
+    (Path, [Path("a/b")]),
+    (PurePosixPath, [PurePosixPath("/a")]),
+    (os.PathLike[str], [Path("a")]),
+    (bytearray, [bytearray(b"a")]),
+    (ipaddress.IPv4Address, [ipaddress.ip_address("10.0.0.1")]),
+    (ipaddress.IPv6Network, [ipaddress.ip_network("::/8")]),
+    (UserId, [ID]),
+    (typing.Annotated[uuid.UUID, ["unhashable"]], [ID]),
     # Containers
-    (set[str], [{"b", "a"}, set()]), (frozenset[tuple[int, str]], [frozenset({(1, "a")})]), (set, [{1, "a", None}]), (dict, [{1: "a"}, {"a": [1]}]),
-    (dict[int, str], [{1: "a", 0: "b"}, {}]), (dict[uuid.UUID, int], [{ID: 1}]), (dict[dt.date, int], [{dt.date(2026, 1, 1): 1}]),
-    (dict[tuple[int, int], Plain], [{(1, 2): Plain(1)}]), (dict[int | str, int], [{1: 1, "1": 2}, {"1": 2}]), (collections.Counter[str], [collections.Counter("ab")]),
-    (collections.deque[int], [collections.deque([1])]), (list[bytes], [[b"\xff"]]), (Literal[b"a", "a", 1], [b"a", "a", 1]), (Literal[Text.A, "b"], [Text.A, "b"]),
+    (set[str], [{"b", "a"}, set()]),
+    (frozenset[tuple[int, str]], [frozenset({(1, "a")})]),
+    (set, [{1, "a", None}]),
+    (dict, [{1: "a"}, {"a": [1]}]),
+    (dict[int, str], [{1: "a", 0: "b"}, {}]),
+    (dict[uuid.UUID, int], [{ID: 1}]),
+    (dict[dt.date, int], [{dt.date(2026, 1, 1): 1}]),
+    (dict[tuple[int, int], Plain], [{(1, 2): Plain(1)}]),
+    (dict[int | str, int], [{1: 1, "1": 2}, {"1": 2}]),
+    (collections.Counter[str], [collections.Counter("ab")]),
+    (collections.deque[int], [collections.deque([1])]),
+    (list[bytes], [[b"\xff"]]),
+    (Literal[b"a", "a", 1], [b"a", "a", 1]),
+    (Literal[Text.A, "b"], [Text.A, "b"]),
     # Unions, including ambiguous ones
-    (int | float, [1, 1.0]), (float | int, [1, 1.0]), (str | uuid.UUID, [str(ID), ID]), (uuid.UUID | str, [str(ID), ID]), (str | Text, ["a", Text.A]),
-    (Text | str, ["a", Text.A]), (int | Number, [1, Number.ONE]), (Plain | Other, [Plain(1), Other(1)]), (Other | Plain, [Plain(1), Other(1)]),
-    (Plain | More, [Plain(1), More(1)]), (Text | Plain, [Text.A]), (set[int] | frozenset[int], [{1}, frozenset({1})]), (dict[str, int] | Other, [{"x": 1}, Other(1), {"tq:Other": 1}]),
-    (dt.datetime | dt.date | None, [dt.date(2026, 1, 1), dt.datetime(2026, 1, 1, tzinfo=dt.UTC), None]), (list[int] | list[Other], [[1], [Other(1)], []]),
-    (bytes | str, ["YQ==", "a"]), (set[int] | list[int], [{1}, [1]]), (dt.timedelta | float, [1.0, dt.timedelta(seconds=1)]),
+    (int | float, [1, 1.0]),
+    (float | int, [1, 1.0]),
+    (str | uuid.UUID, [str(ID), ID]),
+    (uuid.UUID | str, [str(ID), ID]),
+    (str | Text, ["a", Text.A]),
+    (Text | str, ["a", Text.A]),
+    (int | Number, [1, Number.ONE]),
+    (Plain | Other, [Plain(1), Other(1)]),
+    (Other | Plain, [Plain(1), Other(1)]),
+    (Plain | More, [Plain(1), More(1)]),
+    (Text | Plain, [Text.A]),
+    (set[int] | frozenset[int], [{1}, frozenset({1})]),
+    (dict[str, int] | Other, [{"x": 1}, Other(1), {"tq:Other": 1}]),
+    (dt.datetime | dt.date | None, [dt.date(2026, 1, 1), dt.datetime(2026, 1, 1, tzinfo=dt.UTC), None]),
+    (list[int] | list[Other], [[1], [Other(1)], []]),
+    (bytes | str, ["YQ==", "a"]),
+    (set[int] | list[int], [{1}, [1]]),
+    (dt.timedelta | float, [1.0, dt.timedelta(seconds=1)]),
     # Classes
-    (Plain, [Plain(1), Plain(2, dt.date(2027, 1, 1), [1])]), (More, [More(1, kinds={Text.A, Text.B})]), (Slots, [Slots(a=1, b=decimal.Decimal(1))]),
-    (Counted, [Counted([]), counted()]), (Node, [Node(1, Node(2)), seen()]), (Scaled, [Scaled(1, parent=Scaled(2, 5))]), (Tree, [tree()]), (list[Tree], [[tree()]]),
-    (Page[int], [Page([1], 2)]), (Page[Other], [Page([Other(1)], Other(2))]), (Page, [Page([1, "a"])]), (Items, [Items([Plain(1)])]), (Labelled[Text], [Labelled([1], 1, Text.A)]),
-    (Row, [{"day": dt.date(2026, 1, 1)}, {"day": dt.date(2026, 1, 1), "tags": {"a"}}]), (Found[uuid.UUID], [{"it": ID}]),
-    (Point, [Point(1), Point(1, dt.date(2026, 1, 1))]), (Untyped, [Untyped(1, "a")]), ("Json", [{"a": [1, {"b": None}]}, []]), (Json, ["a"]), (Document, [Document([{"a": []}])]), (Nested, [[1, [2, []]]]),
-    (Cart, [Cart(id=ID), Cart(id=ID, lines=[Line(url="https://a.example/", Count=3)])]), (Holder, [Holder(Cart(id=ID))]), (list[Cart] | None, [[Cart(id=ID)], None]),
-]  # fmt: skip
+    (Plain, [Plain(1), Plain(2, dt.date(2027, 1, 1), [1])]),
+    (More, [More(1, kinds={Text.A, Text.B})]),
+    (Slots, [Slots(a=1, b=decimal.Decimal(1))]),
+    (Counted, [Counted([]), counted()]),
+    (Node, [Node(1, Node(2)), seen()]),
+    (Scaled, [Scaled(1, parent=Scaled(2, 5))]),
+    (Tree, [tree()]),
+    (list[Tree], [[tree()]]),
+    (Page[int], [Page([1], 2)]),
+    (Page[Other], [Page([Other(1)], Other(2))]),
+    (Page, [Page([1, "a"])]),
+    (Items, [Items([Plain(1)])]),
+    (Labelled[Text], [Labelled([1], 1, Text.A)]),
+    (Row, [{"day": dt.date(2026, 1, 1)}, {"day": dt.date(2026, 1, 1), "tags": {"a"}}]),
+    (Found[uuid.UUID], [{"it": ID}]),
+    (Point, [Point(1), Point(1, dt.date(2026, 1, 1))]),
+    (Untyped, [Untyped(1, "a")]),
+    ("Json", [{"a": [1, {"b": None}]}, []]),
+    (Json, ["a"]),
+    (Document, [Document([{"a": []}])]),
+    (Nested, [[1, [2, []]]]),
+    (Cart, [Cart(id=ID), Cart(id=ID, lines=[Line(url="https://a.example/", Count=3)])]),
+    (Holder, [Holder(Cart(id=ID))]),
+    (list[Cart] | None, [[Cart(id=ID)], None]),
+]
 
 
 def same(one: Any, other: Any) -> bool:
@@ -310,9 +369,13 @@ def test_datetime_during_a_dst_change_round_trips(day: dt.date, fold: int) -> No
     """It keeps its instant and its wall-clock time, with a fixed offset."""
     moment = dt.datetime.combine(day, dt.time(2, 30, fold=fold), BERLIN)
     for hint, value in (
-        (dt.datetime, moment), (dt.datetime | None, moment), (list[dt.datetime], [moment]), (dict[dt.datetime, int], {moment: 1}),
-        (set[dt.datetime], {moment}), (Page[dt.datetime], Page([moment], moment)),
-    ):  # fmt: skip
+        (dt.datetime, moment),
+        (dt.datetime | None, moment),
+        (list[dt.datetime], [moment]),
+        (dict[dt.datetime, int], {moment: 1}),
+        (set[dt.datetime], {moment}),
+        (Page[dt.datetime], Page([moment], moment)),
+    ):
         worker = echo_of(hint)
         plain = worker.encode_call((value,), {})[1]
         decoded = worker.codec.decode(plain, "", worker.hints)["value"]
@@ -328,11 +391,20 @@ def test_datetime_during_a_dst_change_round_trips(day: dt.date, fold: int) -> No
 
 
 REFUSED: list[tuple[Any, str]] = [
-    (type[int], "function's name"), (Callable[[], int], "function's name"), (Iterator[int], "`list`"),
-    (collections.defaultdict[str, int], "`dict`"), (dt.tzinfo, "`str`"), (App, "send an ID"),
-    (list[App], "App cannot be serialized"), (Unkept, "does not store its InitVar 'factor'"), (Page[App], r"\.rows: the type App"), (Other | App, "the type App"),
-    (enum.Enum, r"concrete classes.*A \| B"), (pydantic.BaseModel, "concrete classes"), (Shape, "concrete classes"),
-]  # fmt: skip
+    (type[int], "function's name"),
+    (Callable[[], int], "function's name"),
+    (Iterator[int], "`list`"),
+    (collections.defaultdict[str, int], "`dict`"),
+    (dt.tzinfo, "`str`"),
+    (App, "send an ID"),
+    (list[App], "App cannot be serialized"),
+    (Unkept, "does not store its InitVar 'factor'"),
+    (Page[App], r"\.rows: the type App"),
+    (Other | App, "the type App"),
+    (enum.Enum, r"concrete classes.*A \| B"),
+    (pydantic.BaseModel, "concrete classes"),
+    (Shape, "concrete classes"),
+]
 
 
 @pytest.mark.parametrize(("hint", "instead"), REFUSED, ids=lambda part: str(part)[:50])
@@ -391,11 +463,17 @@ def test_local_recursive_class_round_trips() -> None:
 
 
 VALUES: list[tuple[Any, Any, str]] = [
-    (int, 10**5000, "too many digits"), (list[int], [1, 10**5000], r"\[1\]: .*too many digits"), (str, "\udce9", "unpaired surrogate"),
-    (Any, {"a": ["\udce9"]}, r"\.a\[0\]: .*unpaired surrogate"), (float, float("nan"), "JSON cannot represent nan"),
-    (dt.datetime, dt.datetime(2026, 1, 1), "has no time zone"), (dt.time, dt.time(9, tzinfo=BERLIN), "depends on the date"),
-    (Plain, More(1), "a More would be deserialized as a Plain"), (Blob, Blob(data=b"\xff"), "ser_json_bytes.*val_json_bytes"), (Path, Path(os.fsdecode(b"\xe9")), "unpaired surrogate"),
-]  # fmt: skip
+    (int, 10**5000, "too many digits"),
+    (list[int], [1, 10**5000], r"\[1\]: .*too many digits"),
+    (str, "\udce9", "unpaired surrogate"),
+    (Any, {"a": ["\udce9"]}, r"\.a\[0\]: .*unpaired surrogate"),
+    (float, float("nan"), "JSON cannot represent nan"),
+    (dt.datetime, dt.datetime(2026, 1, 1), "has no time zone"),
+    (dt.time, dt.time(9, tzinfo=BERLIN), "depends on the date"),
+    (Plain, More(1), "a More would be deserialized as a Plain"),
+    (Blob, Blob(data=b"\xff"), "ser_json_bytes.*val_json_bytes"),
+    (Path, Path(os.fsdecode(b"\xe9")), "unpaired surrogate"),
+]
 
 
 @pytest.mark.parametrize(("hint", "value", "expected_text"), VALUES, ids=lambda part: type(part).__name__)

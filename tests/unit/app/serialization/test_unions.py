@@ -26,14 +26,21 @@ class Wolf:
 @pytest.mark.parametrize(
     ("union", "value", "plain"),
     [
-        (Cat | Dog, Dog("w"), {"bark": "w", "lives": 1}), (Cat | Wolf, Cat(1), {"lives": 1}), (Cat | Wolf, Wolf(1), {"tq:Wolf": {"lives": 1}}),
-        (Wolf | Cat, Wolf(1), {"lives": 1}), (str | uuid.UUID, "a", "a"), (str | uuid.UUID, ID, {"tq:UUID": str(ID)}),
-        (uuid.UUID | str, ID, str(ID)), (uuid.UUID | str, "a", "a"), (uuid.UUID | str, str(ID), {"tq:str": str(ID)}),
-        (list[Cat] | list[Wolf], [Wolf(1)], {"tq:list[Wolf]": [{"lives": 1}]}), (Cat | dict[str, Any], {"tq:Cat": 1}, {"tq:dict[str, Any]": {"tq:Cat": 1}}),
+        (Cat | Dog, Dog("w"), {"bark": "w", "lives": 1}),
+        (Cat | Wolf, Cat(1), {"lives": 1}),
+        (Cat | Wolf, Wolf(1), {"tq:Wolf": {"lives": 1}}),
+        (Wolf | Cat, Wolf(1), {"lives": 1}),
+        (str | uuid.UUID, "a", "a"),
+        (str | uuid.UUID, ID, {"tq:UUID": str(ID)}),
+        (uuid.UUID | str, ID, str(ID)),
+        (uuid.UUID | str, "a", "a"),
+        (uuid.UUID | str, str(ID), {"tq:str": str(ID)}),
+        (list[Cat] | list[Wolf], [Wolf(1)], {"tq:list[Wolf]": [{"lives": 1}]}),
+        (Cat | dict[str, Any], {"tq:Cat": 1}, {"tq:dict[str, Any]": {"tq:Cat": 1}}),
         (Cat | dict[str, Any], {"tq:Other": 1}, {"tq:Other": 1}),
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_ambiguous_value_is_tagged(union: Any, value: Any, plain: Any) -> None:
     carrier = build_converter(union)
     assert carrier.to_json(value) == plain
@@ -78,8 +85,12 @@ def test_members_of_any_supported_type() -> None:
 
 def test_union_detection() -> None:
     assert [is_union(hint) for hint in (int | str, typing.Optional[int], typing.Union[int, str], int, list[int])] == [  # noqa: UP007, UP045
-        True, True, True, False, False,
-    ]  # fmt: skip
+        True,
+        True,
+        True,
+        False,
+        False,
+    ]
     assert union_members(int | None) == (int, type(None))
 
 

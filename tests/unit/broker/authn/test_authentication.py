@@ -252,8 +252,9 @@ def test_audit_log_records_changes_with_their_actor() -> None:
     assert settings["paused"]["by"] == "ana"
     rows = admin.call(m.Audit).rows
     assert [(row["what"], row["by"], row["outcome"]) for row in rows] == [
-        ("queue.set", "ana", ""), ("key.create", "file-admin", "")
-    ]  # fmt: skip
+        ("queue.set", "ana", ""),
+        ("key.create", "file-admin", ""),
+    ]
     assert admin.call(m.Audit, None, {"what": "key."}).rows == rows[1:]
     assert admin.call(m.Audit, None, {"by": "ben"}).rows == []
     with pytest.raises(InvalidRequest):

@@ -46,19 +46,43 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.GetTask: [(HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,), (AFTER, 8), (HIDDEN, 8)],
     m.GetStates: [([HIDDEN, THEIR_GROUP, VISIBLE, NOWHERE],)],
     m.ListTasks: [
-        *[({**filter_, **more}, limit, None, 0, False, oldest)
-          for filter_ in ({}, {"queue": "salaries"}, {"queue": "nowhere"}, {"queue": "mail"})
-          for more in ({}, {"state": "dead"}, {"state": "pending"}, {"tag": "dismissal"}, {"type": "fire"}, {"error": "E"}, {"worker": "worker-2"})
-          for limit in (1, 2, 100) for oldest in (False, True)],
+        *[
+            ({**filter_, **more}, limit, None, 0, False, oldest)
+            for filter_ in ({}, {"queue": "salaries"}, {"queue": "nowhere"}, {"queue": "mail"})
+            for more in (
+                {},
+                {"state": "dead"},
+                {"state": "pending"},
+                {"tag": "dismissal"},
+                {"type": "fire"},
+                {"error": "E"},
+                {"worker": "worker-2"},
+            )
+            for limit in (1, 2, 100)
+            for oldest in (False, True)
+        ],
     ],
     m.WaitTask: [(HIDDEN, 0), (THEIR_GROUP, 0)],
     m.CancelTask: [([HIDDEN, THEIR_GROUP, NOWHERE], 0)],
-    m.RetryTasks: [(AN_ID, [THEIR_DEAD, THEIR_GROUP, SKIPPED]), (AN_ID, None, {"queue": "salaries"}), (AN_ID, None, {})],
-    m.PurgeTasks: [(b"p" * 16, [THEIR_DEAD, THEIR_GROUP]), (b"p" * 16, None, {"queue": "salaries"}), (b"p" * 16, None, {})],
+    m.RetryTasks: [
+        (AN_ID, [THEIR_DEAD, THEIR_GROUP, SKIPPED]),
+        (AN_ID, None, {"queue": "salaries"}),
+        (AN_ID, None, {}),
+    ],
+    m.PurgeTasks: [
+        (b"p" * 16, [THEIR_DEAD, THEIR_GROUP]),
+        (b"p" * 16, None, {"queue": "salaries"}),
+        (b"p" * 16, None, {}),
+    ],
     m.BeginJob: [(b"j" * 16, "cancel", {"queue": "salaries"}), (b"j" * 16, "cancel", {})],
     m.Jobs: [(), (THEIR_JOB,), (NOWHERE,)],
     m.StopJob: [(THEIR_JOB,)],
-    m.DryRun: [("cancel", {}), ("cancel", {"queue": "salaries"}), ("cancel", {"queue": "mail"}), ("retry", {"queue": "mail"})],
+    m.DryRun: [
+        ("cancel", {}),
+        ("cancel", {"queue": "salaries"}),
+        ("cancel", {"queue": "mail"}),
+        ("retry", {"queue": "mail"}),
+    ],
     m.ExplainTask: [(SKIPPED,), (HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,)],
     m.GroupMembers: [(THEIR_GROUP,), (MY_GROUP,)],
     m.RegisterWorker: [(THEIR_SESSION, "w", ["work"], ["mail", "salaries"])],
@@ -72,8 +96,14 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.ListDurable: [(), (None, "salaries", None, 1, None, True), ("paused",)],
     m.Resolve: [(AN_ID, [[HIDDEN, 0], [THEIR_DEAD, 0], [NOWHERE, 0]], "charge", "skip")],
     m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
-    m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))],
-    m.Signal: [(AN_ID, to, "pay", "", b"") for to in (HIDDEN, THEIR_DEAD, "only one", task(9, queue="salaries", unique=("key", 1)))],
+    m.Settle: [
+        (promise, [0, ["text/plain", b"yes"]])
+        for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))
+    ],
+    m.Signal: [
+        (AN_ID, to, "pay", "", b"")
+        for to in (HIDDEN, THEIR_DEAD, "only one", task(9, queue="salaries", unique=("key", 1)))
+    ],
     m.GetValues: [(HIDDEN,), (THEIR_DEAD, "stage", 0, 1000)],
     m.PeekSignal: [(HIDDEN, "pay")],
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
@@ -105,13 +135,16 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Keys: [("list",)],
     m.Audit: [()],
     m.Crons: [(), ("nightly",), ("tasks.clean",)],
-    m.SetCron: [(b"c" * 16, "nightly", change, more) for change, more in (("pause", {}), ("resume", {}), ("run", {}), ("remove", {}))],
+    m.SetCron: [
+        (b"c" * 16, "nightly", change, more)
+        for change, more in (("pause", {}), ("resume", {}), ("run", {}), ("remove", {}))
+    ],
     m.Tell: [([["salaries", "", b"hello"]],), ([["mail", "", b"hello"]],)],
     m.ReadStream: [("salaries", HIDDEN)],
     m.Hear: [(b"e" * 16, [["salaries", None]], 0, 0)],
     m.ChangeNotes: [([[0, "salaries", b"value", 1_000]],)],
     m.ReadNotes: [(["salaries"],)],
-}  # fmt: skip
+}
 TAKEN: dict[type[m.Message], Sequence[Fields]] = {
     m.SubmitTask: [
         ([task(51, queue="mail")],),

@@ -55,8 +55,15 @@ def test_names_containing_a_secret_are_rejected(rig: Guarded, kind: type[m.Messa
 
 
 @pytest.mark.parametrize(
-    "more", [{"queue": KEY.text}, {"type": KEY.text}, {"tags": (KEY.text,)}, {"idempotency_key": KEY.text}, {"headers": (("k", KEY.text),)}]
-)  # fmt: skip
+    "more",
+    [
+        {"queue": KEY.text},
+        {"type": KEY.text},
+        {"tags": (KEY.text,)},
+        {"idempotency_key": KEY.text},
+        {"headers": (("k", KEY.text),)},
+    ],
+)
 def test_task_may_contain_a_secret_only_in_its_payload(rig: Guarded, more: dict[str, Any]) -> None:
     admin = rig.connect_with_key(ADMIN)
     fields = {"type": "work", "payload": b"about " + KEY.text.encode()}

@@ -26,9 +26,12 @@ class Rig:
         self.jumped_ms = 0
         self.voters = list(others_ms)
         self.watch = ClockSkewMonitor(
-            self.clock, list(others_ms), self.voters, self.ask,
+            self.clock,
+            list(others_ms),
+            self.voters,
+            self.ask,
             lambda before: self.changes.append((before, self.watch.state)),
-        )  # fmt: skip
+        )
 
     def ask(self, done: ReportsCallback) -> None:
         self.queries += 1

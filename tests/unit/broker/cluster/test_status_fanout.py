@@ -101,9 +101,12 @@ def test_only_timely_reports_reach_the_callback() -> None:
     received: list[tuple[str, PeerReport]] = []
     deadlines = ring.deadlines["n1"]
     ring.nodes["n1"] = StatusFanout(
-        ["n2", "n3"], lambda peer, message: not ring.wire.append(("n1", peer, message)), dict, deadlines,
+        ["n2", "n3"],
+        lambda peer, message: not ring.wire.append(("n1", peer, message)),
+        dict,
+        deadlines,
         lambda peer, status: received.append((peer, status)),
-    )  # fmt: skip
+    )
     ring.nodes["n1"].request_status(ring.done.append)
     late = ring.wire.pop()
     ring.carry()

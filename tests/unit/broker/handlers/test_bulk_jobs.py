@@ -56,8 +56,12 @@ def test_bulk_retry_keeps_the_log_format_of_an_upgraded_cluster(
     peer = rig.connect()
     monkeypatch.setattr(StateMachine, "format", 2)
     assert peer.call(m.BeginJob, JOB, "purge", {}).job == {
-        "operation": JOB, "verb": "purge", "done": 0, "matched": 0, "end": None,
-    }  # fmt: skip
+        "operation": JOB,
+        "verb": "purge",
+        "done": 0,
+        "matched": 0,
+        "end": None,
+    }
     assert ended(peer)["end"] == "finished"
 
 

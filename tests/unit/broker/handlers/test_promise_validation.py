@@ -37,8 +37,20 @@ def test_violation_describes_the_expected_type(schema: Any, value: Any, bound: s
 
 
 @pytest.mark.parametrize(
-    "schema", [None, 7, [], {}, {"type": 7}, {"type": ["a"]}, {"type": "date"}, {"anyOf": [YES_NO]}, {"type": "object", "required": 7}, {"type": "object", "required": [7, ["a"]]}]
-)  # fmt: skip
+    "schema",
+    [
+        None,
+        7,
+        [],
+        {},
+        {"type": 7},
+        {"type": ["a"]},
+        {"type": "date"},
+        {"anyOf": [YES_NO]},
+        {"type": "object", "required": 7},
+        {"type": "object", "required": [7, ["a"]]},
+    ],
+)
 def test_invalid_schema_rejects_nothing(schema: Any) -> None:
     assert find_violation(schema, {"of": "ana"}) is None
 

@@ -43,8 +43,12 @@ def acme(rig, admin):
 def test_scheduler_manages_its_own_schedule(acme):
     replies = [acme.call(*request("acme.nightly", verb)).cron for verb in CHANGES]
     assert [row and (row["paused"] is not None, row["runs"]) for row in replies] == [
-        (False, 0), (True, 0), (False, 0), (False, 1), None,
-    ]  # fmt: skip
+        (False, 0),
+        (True, 0),
+        (False, 0),
+        (False, 1),
+        None,
+    ]
 
 
 @pytest.mark.parametrize(

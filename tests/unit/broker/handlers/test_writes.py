@@ -87,8 +87,13 @@ def test_queue_settings_are_stored_and_reported(rig):
 
 @pytest.mark.parametrize(
     ("changes", "error"),
-    [({"rate": "often"}, InvalidRequest), ({"colour": None}, Unsupported), ({"max_length": -1}, InvalidRequest), ({"retry": []}, InvalidRequest)],
-)  # fmt: skip
+    [
+        ({"rate": "often"}, InvalidRequest),
+        ({"colour": None}, Unsupported),
+        ({"max_length": -1}, InvalidRequest),
+        ({"retry": []}, InvalidRequest),
+    ],
+)
 def test_invalid_queue_settings_are_rejected_by_name(rig, changes, error):
     peer = rig.connect()
     with pytest.raises(error) as refused:

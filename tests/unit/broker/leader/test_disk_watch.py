@@ -190,10 +190,15 @@ def test_result_needs_space_on_a_quorum(low, away, is_accepted):
 @pytest.mark.parametrize(
     ("low", "away", "refuses"),
     [
-        ("", "", False), ("b", "", False), ("bc", "", True), ("b", "c", True), ("", "b", False), ("", "bc", False),
+        ("", "", False),
+        ("b", "", False),
+        ("bc", "", True),
+        ("b", "c", True),
+        ("", "b", False),
+        ("", "bc", False),
         ("b", "b", False),
     ],
-)  # fmt: skip
+)
 def test_too_few_followers_with_space_is_detected(low, away, refuses):
     watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
     for peer in "bc":

@@ -67,9 +67,11 @@ class Rig:
 
     def give(self, number: int, operations: int = 1, size: int = 10) -> None:
         self.proposer.propose(
-            SessionClose(bytes([number % 256]) * 16), operations, size,
+            SessionClose(bytes([number % 256]) * 16),
+            operations,
+            size,
             lambda answer, index: self.answers.append((number, answer, index)),
-        )  # fmt: skip
+        )
 
     def observe_latency(self, latency_ms, entries=1):
         for _ in range(entries):

@@ -44,8 +44,13 @@ def reported(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
 
 def test_progress_reports_received_bytes_and_remaining_time() -> None:
     assert reported(*range(1000, 900, -10)) == {
-        "bytes": 90 * MIB, "of_bytes": 1000 * MIB, "bytes_per_s": 10 * MIB, "log_bytes_per_s": 0, "left_ms": 91_000, "is_slow": False,
-    }  # fmt: skip
+        "bytes": 90 * MIB,
+        "of_bytes": 1000 * MIB,
+        "bytes_per_s": 10 * MIB,
+        "log_bytes_per_s": 0,
+        "left_ms": 91_000,
+        "is_slow": False,
+    }
 
 
 def test_log_growth_extends_the_remaining_time() -> None:
@@ -61,8 +66,13 @@ def test_log_growth_extends_the_remaining_time() -> None:
 def test_speeds_are_omitted_with_too_few_samples() -> None:
     assert reported(None)["of_bytes"] is None
     assert reported(None, None, 100, 90) == {
-        "bytes": 10 * MIB, "of_bytes": 100 * MIB, "bytes_per_s": None, "log_bytes_per_s": None, "left_ms": None, "is_slow": False,
-    }  # fmt: skip
+        "bytes": 10 * MIB,
+        "of_bytes": 100 * MIB,
+        "bytes_per_s": None,
+        "log_bytes_per_s": None,
+        "left_ms": None,
+        "is_slow": False,
+    }
 
 
 def test_progress_restarts_with_a_new_snapshot() -> None:

@@ -32,9 +32,14 @@ def test_compaction_stops_at_a_snapshot_in_progress(rig):
 
 def test_statistics(rig):
     assert rig.snapshots.statistics() == {
-        "made": 0, "given_up": 0, "installed": 0, "is_making": False, "is_installing": False, "offered_index": None,
+        "made": 0,
+        "given_up": 0,
+        "installed": 0,
+        "is_making": False,
+        "is_installing": False,
+        "offered_index": None,
         "offered_bytes": 0,
-    }  # fmt: skip
+    }
     rig.node.wants_snapshot = True
     rig.snapshots.tick()
     rig.snapshots.tick()

@@ -21,10 +21,11 @@ def clear_resolver_cache() -> None:
 def places(*ips: str, port: int) -> list[addresses.AddressInfo]:
     """Return resolver results like those that /etc/hosts can produce."""
     return [
-        (socket.AF_INET6, socket.SOCK_STREAM, 6, "", (ip, port, 0, 0)) if ":" in ip
+        (socket.AF_INET6, socket.SOCK_STREAM, 6, "", (ip, port, 0, 0))
+        if ":" in ip
         else (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
         for ip in ips
-    ]  # fmt: skip
+    ]
 
 
 def test_address_in_use_is_rejected() -> None:
@@ -55,8 +56,15 @@ def test_all_local_addresses_of_a_name_are_opened(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize(
     ("address", "is_exposed"),
-    [("127.0.0.1:1", False), ("127.9.9.9:1", False), ("[::1]:1", False), ("0.0.0.0:1", True), ("[::]:1", True), ("192.0.2.1:1", True)],
-)  # fmt: skip
+    [
+        ("127.0.0.1:1", False),
+        ("127.9.9.9:1", False),
+        ("[::1]:1", False),
+        ("0.0.0.0:1", True),
+        ("[::]:1", True),
+        ("192.0.2.1:1", True),
+    ],
+)
 def test_exposure_depends_on_the_address(address: str, is_exposed: bool) -> None:
     assert addresses.is_exposed("node.listen", address) is is_exposed
 

@@ -17,8 +17,15 @@ PEERS = tuple(PeerEntry(f"n{n}", f"127.0.0.1:{n}", f"127.0.0.1:{n}0") for n in r
 
 def node(id: str, role: str = "follower", leader: str | None = "n1", term: int = 3, **more: Any) -> dict[str, Any]:
     return {
-        "id": id, "reachable": True, "role": role, "term": term, "leader": leader, "commit": 90, "applied": 90, **more
-    }  # fmt: skip
+        "id": id,
+        "reachable": True,
+        "role": role,
+        "term": term,
+        "leader": leader,
+        "commit": 90,
+        "applied": 90,
+        **more,
+    }
 
 
 def view(
@@ -76,8 +83,11 @@ def test_silent_node_is_shown_with_a_reason() -> None:
     shown = view(node("n1", "leader"), peer_states=peer_states)
     assert shown["may_lose"] == 0
     assert {key: value for key, value in shown["nodes"][1].items() if value is not None} == {
-        "id": "n2", "address": "127.0.0.1:20", "reachable": False, "reason": "Connection refused"
-    }  # fmt: skip
+        "id": "n2",
+        "address": "127.0.0.1:20",
+        "reachable": False,
+        "reason": "Connection refused",
+    }
     assert [set(one) for one in shown["nodes"]] == [set(NODE_KEYS)] * 3
     assert shown["nodes"][2]["reason"] == "another disk"
     assert view(node("n1"))["nodes"][1]["reason"] == "it did not respond in time"

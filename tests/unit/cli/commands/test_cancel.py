@@ -50,8 +50,11 @@ def test_running_tasks_are_counted_separately() -> None:
     document = json.loads(run(client, "cancel", *FILTER, "-o", "json").stdout)
     assert document["operation"] == ID
     assert {name: document[name] for name in ("cancelled", "told", "late", "failed")} == {
-        "cancelled": 4, "told": 1, "late": 0, "failed": 1,
-    }  # fmt: skip
+        "cancelled": 4,
+        "told": 1,
+        "late": 0,
+        "failed": 1,
+    }
 
 
 def test_ctrl_c_with_an_old_broker_reports_progress() -> None:

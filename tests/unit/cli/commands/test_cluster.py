@@ -31,12 +31,25 @@ def make_three_nodes(**overrides: dict[str, Any]) -> dict[str, Any]:
     for id in ("n1", "n2", "n3"):
         nodes.append(
             {
-                "id": id, "role": "leader" if id == "n1" else "follower", "reachable": True, "term": 3, "leader": "n1",
-                "last": 9, "commit": 9, "applied": 9, "checkpointed": 8, "lag": 0, "disk_free_bytes": 3 << 29,
-                "sync_p99_ms": 1.25, "clock_offset_ms": -12, "uptime_ms": 3_700_000, "version": "0.1.0",
-                "address": "127.0.0.1:7379", **overrides.get(id, {}),
+                "id": id,
+                "role": "leader" if id == "n1" else "follower",
+                "reachable": True,
+                "term": 3,
+                "leader": "n1",
+                "last": 9,
+                "commit": 9,
+                "applied": 9,
+                "checkpointed": 8,
+                "lag": 0,
+                "disk_free_bytes": 3 << 29,
+                "sync_p99_ms": 1.25,
+                "clock_offset_ms": -12,
+                "uptime_ms": 3_700_000,
+                "version": "0.1.0",
+                "address": "127.0.0.1:7379",
+                **overrides.get(id, {}),
             }
-        )  # fmt: skip
+        )
     cluster = {"id": "c1", "name": "tq", "leader": "n1", "term": 3, "answered_by": "n2"}
     return {"cluster": cluster, "may_lose": 1, "nodes": nodes}
 
@@ -68,8 +81,12 @@ def test_tables_have_units_and_json_has_plain_numbers() -> None:
     header, line, *_ = result.stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
     assert (row["disk_free"], row["sync_p99"], row["clock_offset"], row["uptime"], row["lag"]) == (
-        "1.5 GiB", "1.2 ms", "-12 ms", "1h1m", "0"
-    )  # fmt: skip
+        "1.5 GiB",
+        "1.2 ms",
+        "-12 ms",
+        "1h1m",
+        "0",
+    )
     assert result.stderr == f"{HEALTHY}\n"
     shown = json.loads(status(make_three_nodes(), "-o", "json").stdout)
     output = [{name: value for name, value in node.items() if value is not None} for node in shown["nodes"]]

@@ -37,9 +37,11 @@ class Cluster:
 
     def run(self, *args: str, **options: Any) -> Result:
         self.client = client = FakeClient(
-            cluster_status=self.status, plan_nodes=self.plan, add_node=self.change(self.members.append),
+            cluster_status=self.status,
+            plan_nodes=self.plan,
+            add_node=self.change(self.members.append),
             remove_node=self.change(self.members.remove),
-        )  # fmt: skip
+        )
         return run(client, "cluster", *args, pause=self.pause, now=lambda: self.time, **options)
 
     def pause(self, seconds: float) -> None:

@@ -49,8 +49,16 @@ class Cluster:
     def run(self, *args: str, command: str = COMMAND, **options: Any) -> Result:
         client = FakeClient(cluster_status=self.status, transfer_leadership=self.transfer)
         return run(
-            client, "cluster", "roll", command, *args, pause=self.pause, now=lambda: self.time, shell=self.shell, **options
-        )  # fmt: skip
+            client,
+            "cluster",
+            "roll",
+            command,
+            *args,
+            pause=self.pause,
+            now=lambda: self.time,
+            shell=self.shell,
+            **options,
+        )
 
     def pause(self, seconds: float) -> None:
         self.time += seconds
@@ -76,12 +84,24 @@ class Cluster:
     def status(self) -> dict[str, Any]:
         voters = [id for id in self.nodes if id != self.spare]
         rows = [
-            {"id": id, "reachable": True, "address": node["address"], "role": "follower", "leader": self.leader if self.follows(id) else None, "term": 3,
-             "commit": 900, "applied": 900, "lag": 0 if self.is_level(id) else 500, "version": node["version"], "revision": node.get("revision"),
-             "uptime_ms": round((self.time - node["started"]) * 1000)}
-            if self.is_up(id) else {"id": id, "reachable": False, "address": node["address"], "reason": "Connection refused"}
+            {
+                "id": id,
+                "reachable": True,
+                "address": node["address"],
+                "role": "follower",
+                "leader": self.leader if self.follows(id) else None,
+                "term": 3,
+                "commit": 900,
+                "applied": 900,
+                "lag": 0 if self.is_level(id) else 500,
+                "version": node["version"],
+                "revision": node.get("revision"),
+                "uptime_ms": round((self.time - node["started"]) * 1000),
+            }
+            if self.is_up(id)
+            else {"id": id, "reachable": False, "address": node["address"], "reason": "Connection refused"}
             for id, node in self.nodes.items()
-        ]  # fmt: skip
+        ]
         cluster = {"id": "c1", "name": "tq", "leader": self.leader, "term": 3, "answered_by": "n1"}
         rows = [{**row, "joining": True, "standing": "spare"} if row["id"] == self.spare else row for row in rows]
         may_lose = max(0, sum(map(self.follows, voters)) - len(voters) // 2 - 1)

@@ -100,8 +100,9 @@ def test_add_configures_new_nodes_of_an_existing_cluster(tmp_path: Path) -> None
     assert init(tmp_path, "broker6:7000", "--add")[0] == 0
     peers = load(tmp_path / "broker6-7000" / "broker.toml", {}).config.cluster.peers
     assert [(peer.id, peer.client) for peer in peers[-2:]] == [
-        ("broker5", "broker5:7379"), ("broker6-7000", "broker6:7000")
-    ]  # fmt: skip
+        ("broker5", "broker5:7379"),
+        ("broker6-7000", "broker6:7000"),
+    ]
     assert "broker1" not in {peer.id for peer in peers}
 
 
@@ -210,9 +211,13 @@ def test_single_node_becomes_the_first_of_three(tmp_path: Path) -> None:
         ("", [], "--host"),
         ("", ["a", "b", "c", "--add"], "--add"),
         ('[tls]\nca_file = "a"\ncert_file = "b"\nkey_file = "c"', HOSTS, "--add"),
-        ('[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]', HOSTS, "auth.required"),
+        (
+            '[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]',
+            HOSTS,
+            "auth.required",
+        ),
     ],
-)  # fmt: skip
+)
 def test_unsuitable_single_node_is_rejected(tmp_path: Path, more: str, hosts: list[str], expected: str) -> None:
     code, error = init(tmp_path / "new", f"--from={write_single_node(tmp_path, more)}", *hosts)
     assert code == 2

@@ -63,7 +63,7 @@ def test_every_state_has_a_next_step(state: str) -> None:
         ({"state": "dead", "is_undone": True, "refused_undos": [["u", "refund", "full"]]}, "compensation refund"),
         ({"state": "expired"}, f"tq retry {ID}"),
     ],
-)  # fmt: skip
+)
 def test_advice_matches_the_tasks_state(facts: dict[str, Any], step: str) -> None:
     lines = lines_of(make_explanation("so it is", **facts))
     assert any(line.startswith("next: ") and step in line for line in lines), lines

@@ -40,7 +40,18 @@ def test_place_option_filters_by_location():
 
 
 def test_error_and_location_are_not_shortened() -> None:
-    group = FailureGroup("billing", "shop.billing.invoices.charge", "shop.errors.CardRefused", "shop/billing/invoices.py:charge", 2, 1, NOW - 60, NOW, "no such card", ID)  # fmt: skip
+    group = FailureGroup(
+        "billing",
+        "shop.billing.invoices.charge",
+        "shop.errors.CardRefused",
+        "shop/billing/invoices.py:charge",
+        2,
+        1,
+        NOW - 60,
+        NOW,
+        "no such card",
+        ID,
+    )
     header, line = run(FakeClient(failures=[group]), "failures", terminal=True, size=(80, 24)).stdout.splitlines()
     assert "message" in header
     assert " CardRefused " in line

@@ -11,9 +11,16 @@ from tq.cli.commands.history import draw_sparkline
 from tq.client.models import History, Mark, RunTimes
 
 HISTORY = History(
-    10.0, 1_700_000_000.0, (None, 3, 5), (None, 2, 5), (None, 1, 0), (None, 0, 0), (None, 1, 1),
-    (Mark(1_700_000_015.0, "leader", {"node": "n2", "term": 4}),), oldest=(None, 0.25, 90.0),
-)  # fmt: skip
+    10.0,
+    1_700_000_000.0,
+    (None, 3, 5),
+    (None, 2, 5),
+    (None, 1, 0),
+    (None, 0, 0),
+    (None, 1, 1),
+    (Mark(1_700_000_015.0, "leader", {"node": "n2", "term": 4}),),
+    oldest=(None, 0.25, 90.0),
+)
 
 
 def test_history_shows_totals_charts_and_events():

@@ -124,10 +124,12 @@ def test_list_revoke_and_audit(client: Any) -> None:
 @pytest.mark.parametrize(
     ("typed", "expected"),
     [
-        (["--role", "boss"], "one of: app"), (["--rate", "500/m"], "500/s"), (["--expires", "soon"], "--expires"),
+        (["--role", "boss"], "one of: app"),
+        (["--rate", "500/m"], "500/s"),
+        (["--expires", "soon"], "--expires"),
         (["--queue", "a*b"], "only at the end"),
     ],
-)  # fmt: skip
+)
 def test_invalid_options_are_reported_as_typed(client: Any, typed: list[str], expected: str) -> None:
     result = run(client, "keys", "create", "--name", "ci", *typed)
     assert result.exit_code in (1, 2)

@@ -20,7 +20,7 @@ def test_wide_terminal_shows_bars() -> None:
         "mail          8     5       2    1        3    7m2s             ██▓░",
         "images       80            80                    3s          4  " + "▓" * 33,
         "idle",
-    ]  # fmt: skip
+    ]
 
 
 def test_narrow_terminal_shows_only_numbers() -> None:
@@ -29,7 +29,7 @@ def test_narrow_terminal_shows_only_numbers() -> None:
         "mail          8     5       2    1        3    7m2s",
         "images       80            80                    3s          4",
         "idle",
-    ], "numbers take precedence over bars"  # fmt: skip
+    ], "numbers take precedence over bars"
 
 
 def test_hidden_columns_are_listed() -> None:
@@ -46,8 +46,13 @@ def test_bars_are_coloured_only_if_enabled() -> None:
 def test_piped_output_has_only_numbers() -> None:
     row = table(run(FakeClient(), "queue-depth").stdout)[0]
     assert (row["name"], row["high"], row["normal"], row["low"], row["pending_total"], row["running"]) == (
-        "mail", "5", "2", "1", "8", "3"
-    )  # fmt: skip
+        "mail",
+        "5",
+        "2",
+        "1",
+        "8",
+        "3",
+    )
     assert json.loads(run(FakeClient(), "queue-depth", "-o", "json").stdout)[0]["pending"]["high"] == 5
 
 

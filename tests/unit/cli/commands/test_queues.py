@@ -31,9 +31,15 @@ SET = QueueInfo(
 
 def test_queues_are_listed_with_their_settings() -> None:
     (row,) = table(run(FakeClient(queues=[SET]), "queues").stdout)
-    assert (row["name"], row["pending_total"], row["paused"], row["max_length"], row["timeout"], row["finished_keep"], row["retry"]) == (
-        "mail", "2", "by ann: provider down", "10000", "30s", "2h", "8 attempts, 5s x2 up to 1h"
-    )  # fmt: skip
+    assert (
+        row["name"],
+        row["pending_total"],
+        row["paused"],
+        row["max_length"],
+        row["timeout"],
+        row["finished_keep"],
+        row["retry"],
+    ) == ("mail", "2", "by ann: provider down", "10000", "30s", "2h", "8 attempts, 5s x2 up to 1h")
     shown = json.loads(run(FakeClient(queues=[SET]), "queues", "-o", "json").stdout)
     settings = shown[0]["settings"]
     assert (settings["paused"]["by"], settings["timeout"], shown[0]["pending_total"]) == ("ann", 30.0, 2)
@@ -65,8 +71,10 @@ def test_pause_and_resume() -> None:
     assert "`tq queues resume mail`" in done.stdout
     assert run(client, "queues", "resume", "mail").stdout == "resumed queue mail\n"
     assert [requests for requests in client.requests if requests[0] != "queues"] == [
-        ("pause", ("mail",), {"reason": "provider is down"}), ("resume", ("mail",), {}), ("resume", ("mail",), {})
-    ]  # fmt: skip
+        ("pause", ("mail",), {"reason": "provider is down"}),
+        ("resume", ("mail",), {}),
+        ("resume", ("mail",), {}),
+    ]
     assert json.loads(run(client, "queues", "pause", "mail", "-o", "json").stdout)["paused"]["by"] == "ann@here"
     assert run(client, "queues", "set", "mail", "--max-length", "10000").stdout == "mail: max length 10000\n"
 

@@ -118,16 +118,51 @@ def test_no_matches_skips_the_confirmation() -> None:
 def test_all_filter_options_are_passed_to_the_client() -> None:
     client = FakeClient()
     run(
-        client, "retry", "-s", "failed", "-t", "echo", "-q", "mail", "--tag", "x", "--id", "01", "--worker", "w", "--error", "E",
-        "--since", "1h", "--until", "1m", "--ended-since", "1h", "--older-than", "5m", "--delay", "10m", "--yes",
-    )  # fmt: skip
+        client,
+        "retry",
+        "-s",
+        "failed",
+        "-t",
+        "echo",
+        "-q",
+        "mail",
+        "--tag",
+        "x",
+        "--id",
+        "01",
+        "--worker",
+        "w",
+        "--error",
+        "E",
+        "--since",
+        "1h",
+        "--until",
+        "1m",
+        "--ended-since",
+        "1h",
+        "--older-than",
+        "5m",
+        "--delay",
+        "10m",
+        "--yes",
+    )
     _name, _args, fields = client.requests[0]
     del fields["progress"]
     assert fields == {
-        "state": "failed", "type": "echo", "queue": "mail", "tag": "x", "id_prefix": "01", "worker": "w", "error": "E",
-        "created_since": NOW - 3600, "created_until": NOW - 60, "ended_since": NOW - 3600, "ended_until": NOW - 300,
-        "delay": 600.0, "limit": None,
-    }  # fmt: skip
+        "state": "failed",
+        "type": "echo",
+        "queue": "mail",
+        "tag": "x",
+        "id_prefix": "01",
+        "worker": "w",
+        "error": "E",
+        "created_since": NOW - 3600,
+        "created_until": NOW - 60,
+        "ended_since": NOW - 3600,
+        "ended_until": NOW - 300,
+        "delay": 600.0,
+        "limit": None,
+    }
 
 
 OLD = Job(ID, "purge", 1_500, 1_500, False)
@@ -140,7 +175,7 @@ OLD = Job(ID, "purge", 1_500, 1_500, False)
         (OLD, "continues (1,500 purged so far)\n"),
     ],
     ids=["today", "first release"],
-)  # fmt: skip
+)
 def test_ctrl_c_reports_that_the_operation_continues(job: Job, expected: str) -> None:
     def purge(progress: Any, **_fields: Any) -> Job:
         progress(job)
@@ -179,11 +214,17 @@ def test_terminal_progress_overwrites_one_line() -> None:
 @pytest.mark.parametrize(
     "args",
     [
-        ["retry"], ["purge"], ["retry", ID, "--state", "dead"], ["purge", ID, "--since", "1h"], ["retry", ID, "--limit", "3"],
-        ["retry", ID, "--as-of", "1h"], ["purge", "--state", "dead", "--as-of", "1h", "--dry-run"],
-        ["retry", "--state", "dead", "--delay", "x", "--yes"], ["retry", "--older-than", "x", "--yes"],
+        ["retry"],
+        ["purge"],
+        ["retry", ID, "--state", "dead"],
+        ["purge", ID, "--since", "1h"],
+        ["retry", ID, "--limit", "3"],
+        ["retry", ID, "--as-of", "1h"],
+        ["purge", "--state", "dead", "--as-of", "1h", "--dry-run"],
+        ["retry", "--state", "dead", "--delay", "x", "--yes"],
+        ["retry", "--older-than", "x", "--yes"],
     ],
-)  # fmt: skip
+)
 def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, *args).exit_code == 2

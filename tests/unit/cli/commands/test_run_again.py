@@ -17,8 +17,17 @@ STEPS = [
 
 
 @pytest.mark.parametrize(
-    ("typed", "key"), [([], None), (["--from", "charge"], "a" * 32), (["--from", "3"], "c" * 32), (["--from", "send"], "d" * 32), (["--from", "Shop.send"], "d" * 32), (["--from", "b" * 32], "b" * 32), (["--from", "1"], "a" * 32)]
-)  # fmt: skip
+    ("typed", "key"),
+    [
+        ([], None),
+        (["--from", "charge"], "a" * 32),
+        (["--from", "3"], "c" * 32),
+        (["--from", "send"], "d" * 32),
+        (["--from", "Shop.send"], "d" * 32),
+        (["--from", "b" * 32], "b" * 32),
+        (["--from", "1"], "a" * 32),
+    ],
+)
 def test_step_is_selected_by_name_key_or_position(typed: list[str], key: str | None) -> None:
     client = FakeClient(steps=StepPage(STEPS, None), run_again=Submitted(RAW_ID))
     result = run(client, "run-again", ID, *typed)

@@ -41,17 +41,58 @@ def test_submit_prints_only_the_id() -> None:
 def test_all_options_are_passed_to_the_client() -> None:
     client = FakeClient()
     result = run(
-        client, "submit", "-t", "echo", "--queue", "mail", "--priority", "7", "--delay", "1.5", "--expires-in", "9s",
-        "--attempt-timeout", "3", "--deadline", "1m", "--result-ttl", "2h", "--max-attempts", "2", "--unique", "u", "--idempotency-key", "k",
-        "--tag", "a", "--tag", "b", "--header", "n=v=w", "--content-type", "text/plain", "--id", ID,
-    )  # fmt: skip
+        client,
+        "submit",
+        "-t",
+        "echo",
+        "--queue",
+        "mail",
+        "--priority",
+        "7",
+        "--delay",
+        "1.5",
+        "--expires-in",
+        "9s",
+        "--attempt-timeout",
+        "3",
+        "--deadline",
+        "1m",
+        "--result-ttl",
+        "2h",
+        "--max-attempts",
+        "2",
+        "--unique",
+        "u",
+        "--idempotency-key",
+        "k",
+        "--tag",
+        "a",
+        "--tag",
+        "b",
+        "--header",
+        "n=v=w",
+        "--content-type",
+        "text/plain",
+        "--id",
+        ID,
+    )
     assert result.exit_code == 0
     assert client.requests[-1][2] == {
-        "queue": "mail", "priority": 7, "delay": 1.5, "expires_in": 9.0, "timeout": 3.0, "deadline": 60.0,
+        "queue": "mail",
+        "priority": 7,
+        "delay": 1.5,
+        "expires_in": 9.0,
+        "timeout": 3.0,
+        "deadline": 60.0,
         "result_ttl": 7200.0,
-        "retry": Retry(max_attempts=2), "unique": "u", "idempotency_key": "k", "tags": ["a", "b"],
-        "headers": {"n": "v=w"}, "content_type": "text/plain", "id": ID,
-    }  # fmt: skip
+        "retry": Retry(max_attempts=2),
+        "unique": "u",
+        "idempotency_key": "k",
+        "tags": ["a", "b"],
+        "headers": {"n": "v=w"},
+        "content_type": "text/plain",
+        "id": ID,
+    }
 
 
 def test_after_option_sets_dependencies() -> None:
@@ -252,8 +293,12 @@ def test_errors_have_an_exit_code_and_advice(error: Exception, code: int, expect
 
 
 EXIT_CODES = {
-    "UNAVAILABLE": 3, "NOT_LEADER": 3, "UNAUTHENTICATED": 4, "PERMISSION_DENIED": 4, "CONFIG": 2,
-}  # fmt: skip
+    "UNAVAILABLE": 3,
+    "NOT_LEADER": 3,
+    "UNAUTHENTICATED": 4,
+    "PERMISSION_DENIED": 4,
+    "CONFIG": 2,
+}
 """Every other error exits with 1."""
 
 

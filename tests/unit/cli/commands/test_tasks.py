@@ -23,9 +23,16 @@ FAILED = Attempt(
 
 def test_status_on_a_terminal() -> None:
     info = make_task(
-        state="running", attempt=2, attempts_max=5, fence=4096, worker="w2", started_at=NOW - 30.0, payload=b"hi",
-        progress=Progress(3, 10, "resizing"), history=(FAILED,),
-    )  # fmt: skip
+        state="running",
+        attempt=2,
+        attempts_max=5,
+        fence=4096,
+        worker="w2",
+        started_at=NOW - 30.0,
+        payload=b"hi",
+        progress=Progress(3, 10, "resizing"),
+        history=(FAILED,),
+    )
     result = run(FakeClient(get=info), "status", ID, terminal=True, size=(80, 24))
     assert [line.rstrip() for line in result.stdout.splitlines()] == [
         f"id          {ID}",
@@ -164,14 +171,41 @@ def test_list_is_tsv_in_a_pipe_and_a_table_on_a_terminal() -> None:
 def test_list_passes_all_filters_to_the_client() -> None:
     client = FakeClient()
     run(
-        client, "list", "-s", "dead", "-s", "expired,failed", "--id", "0192f3", "--worker", "w1", "--error", "ValueError",
-        "--since", "2h", "--until", "1970-01-12T13:46:40Z", "--ended-since", "10m", "--oldest", "--limit", "7",
-    )  # fmt: skip
+        client,
+        "list",
+        "-s",
+        "dead",
+        "-s",
+        "expired,failed",
+        "--id",
+        "0192f3",
+        "--worker",
+        "w1",
+        "--error",
+        "ValueError",
+        "--since",
+        "2h",
+        "--until",
+        "1970-01-12T13:46:40Z",
+        "--ended-since",
+        "10m",
+        "--oldest",
+        "--limit",
+        "7",
+    )
     assert client.requests[0][2] == {
-        "state": ["dead", "expired", "failed"], "id_prefix": "0192f3", "worker": "w1", "error": "ValueError",
-        "created_since": NOW - 7_200, "created_until": NOW, "ended_since": NOW - 600, "oldest_first": True, "limit": 7,
-        "cursor": None, "timeout": 30.0,
-    }  # fmt: skip
+        "state": ["dead", "expired", "failed"],
+        "id_prefix": "0192f3",
+        "worker": "w1",
+        "error": "ValueError",
+        "created_since": NOW - 7_200,
+        "created_until": NOW,
+        "ended_since": NOW - 600,
+        "oldest_first": True,
+        "limit": 7,
+        "cursor": None,
+        "timeout": 30.0,
+    }
 
 
 def test_list_follows_short_pages_and_prints_a_cursor() -> None:
@@ -207,9 +241,18 @@ id                  state      type        queue    created  attempt  reason
 def test_list_fits_the_terminal(width: int, shown: str, hidden: str) -> None:
     tasks = [
         make_task(id=IDS[0], state="running", attempt=2, created_at=NOW - 120),
-        make_task(id=IDS[1], state="dead", type="make.thumb", queue="images", attempt=5, reason="attempts", created_at=NOW - 3_600, ended_at=NOW - 10),
+        make_task(
+            id=IDS[1],
+            state="dead",
+            type="make.thumb",
+            queue="images",
+            attempt=5,
+            reason="attempts",
+            created_at=NOW - 3_600,
+            ended_at=NOW - 10,
+        ),
         make_task(id=IDS[2], state="scheduled", created_at=NOW),
-    ]  # fmt: skip
+    ]
     result = run(FakeClient(list=Page(tasks, None)), "list", terminal=True, size=(width, 24))
     assert "".join(f"{line.rstrip()}\n" for line in result.stdout.splitlines()) == shown
     assert (f"hidden columns: {hidden}. " in result.stderr) == bool(hidden)
@@ -274,8 +317,9 @@ def test_full_id_needs_no_lookup(text: str) -> None:
 
 def test_terminal_list_shows_errors_of_dead_tasks() -> None:
     client = FakeClient(
-        list=Page([make_task(state="dead")], None), get=make_task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback"))
-    )  # fmt: skip
+        list=Page([make_task(state="dead")], None),
+        get=make_task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback")),
+    )
     result = run(client, "list", "--state", "dead", terminal=True, size=(80, 24))
     assert result.stdout.splitlines()[1].startswith(f"{ID[:18]}  dead   DiskAway: no disk…")
     assert "error" not in run(client, "list", "--state", "dead").stdout, "piped columns must not change"

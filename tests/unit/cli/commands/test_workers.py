@@ -8,9 +8,17 @@ from tests.unit.cli.fake import ID, NOW, FakeClient, run
 from tq.client.models import WorkerInfo
 
 BUSY = WorkerInfo(
-    ID, "build-7-4711-aa", ("compute", "echo", "fail", "sleep"), ("default", "work"), 2, NOW - 422, NOW - 3, False,
-    {"slots": 4, "version": "0.1.0"}, {"cpu_percent": 12.5, "rss_bytes": 73_400_320},
-)  # fmt: skip
+    ID,
+    "build-7-4711-aa",
+    ("compute", "echo", "fail", "sleep"),
+    ("default", "work"),
+    2,
+    NOW - 422,
+    NOW - 3,
+    False,
+    {"slots": 4, "version": "0.1.0"},
+    {"cpu_percent": 12.5, "rss_bytes": 73_400_320},
+)
 LEAVING = WorkerInfo(ID, "w2", ("echo",), ("default",), 1, NOW - 9, NOW - 1, True, {}, {"stuck": 1})
 
 
@@ -36,8 +44,12 @@ def test_piped_and_json_output() -> None:
     header, line = run(client, "workers").stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
     assert (row["name"], row["running"], row["types"], row["cpu_percent"], row["slots"]) == (
-        "build-7-4711-aa", "2", "compute,echo,fail,sleep", "12.5", "4"
-    )  # fmt: skip
+        "build-7-4711-aa",
+        "2",
+        "compute,echo,fail,sleep",
+        "12.5",
+        "4",
+    )
     assert row["heard_at"] == "1970-01-12T13:46:37.000Z"
     assert json.loads(run(client, "workers", "-o", "json").stdout)[0]["info"]["slots"] == 4
 

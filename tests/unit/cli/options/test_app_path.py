@@ -23,10 +23,17 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("typed", "module"),
     [
-        ("tasks", "tasks"), ("shop.mail:app", "shop.mail:app"), ("tq.samples", "tq.samples"), ("tasks.py", "tasks"), ("shop/", "shop"), ("./shop:app", "shop:app"),
-        ("./tasks.py:app", "tasks:app"), ("shop/mail.py", "shop.mail"), ("shop/mail", "shop.mail"),
+        ("tasks", "tasks"),
+        ("shop.mail:app", "shop.mail:app"),
+        ("tq.samples", "tq.samples"),
+        ("tasks.py", "tasks"),
+        ("shop/", "shop"),
+        ("./shop:app", "shop:app"),
+        ("./tasks.py:app", "tasks:app"),
+        ("shop/mail.py", "shop.mail"),
+        ("shop/mail", "shop.mail"),
     ],
-)  # fmt: skip
+)
 def test_file_names_resolve_to_modules(typed: str, module: str) -> None:
     assert resolve_app_path(typed) == module
 

@@ -78,7 +78,12 @@ def test_invalid_utf8_is_allowed_only_in_payloads() -> None:
     assert run(client, "submit", "-t", "echo", "-p", typed).exit_code == 0
     assert client.requests[-1][1] == ("echo", b"caf\xe9")
     client.requests.clear()
-    for args in (["list", "--type", typed], ["submit", "-t", "a", "--queue", typed], ["submit", "-t", "a", "--tag", typed], ["status", typed]):  # fmt: skip
+    for args in (
+        ["list", "--type", typed],
+        ["submit", "-t", "a", "--queue", typed],
+        ["submit", "-t", "a", "--tag", typed],
+        ["status", typed],
+    ):
         result = run(client, *args)
         assert result.exit_code == 2
         assert r"'caf\xe9' is not valid UTF-8" in result.stderr

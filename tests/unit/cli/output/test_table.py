@@ -72,8 +72,10 @@ def test_numbers_are_right_aligned_and_styles_are_kept() -> None:
         80,
     )
     assert [[(piece.text, piece.style) for piece in line] for line in table.lines] == [
-        [("id  ", "bold"), ("  n", "bold")], [("a   ", None), ("  7", "red")], [("b   ", None), ("700", None)]
-    ]  # fmt: skip
+        [("id  ", "bold"), ("  n", "bold")],
+        [("a   ", None), ("  7", "red")],
+        [("b   ", None), ("700", None)],
+    ]
 
 
 def test_wide_characters_take_two_cells() -> None:

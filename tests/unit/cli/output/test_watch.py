@@ -14,9 +14,14 @@ from tq.client.models import Page, QueueInfo
 from tq.errors import BrokerUnavailable
 
 COMMANDS = {
-    "list": "list", "queues": "queues", "queue-depth": "queues", "workers": "workers", "stats": "stats", "failures": "failures",
+    "list": "list",
+    "queues": "queues",
+    "queue-depth": "queues",
+    "workers": "workers",
+    "stats": "stats",
+    "failures": "failures",
     "cluster-status": "cluster_status",
-}  # fmt: skip
+}
 """The client method that each command polls."""
 
 

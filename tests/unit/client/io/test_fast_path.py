@@ -91,9 +91,12 @@ def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, case: 
     call, trip = begin(here)
     frame = encode(m.QueuesReply(call.number + 1, 5, []))
     data = {
-        "more": frame + frame[:3], "less": frame[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
-        "nonsense": frame[:-1] + b"\xff", "the end": b"",
-    }[case]  # fmt: skip
+        "more": frame + frame[:3],
+        "less": frame[:-1],
+        "another": encode(m.QueuesReply(call.number, 5, [])),
+        "nonsense": frame[:-1] + b"\xff",
+        "the end": b"",
+    }[case]
     here.remote.sendall(data)
     if not data:
         here.remote.shutdown(socket.SHUT_WR)

@@ -46,8 +46,11 @@ def test_rotate_and_revoke() -> None:
         with pytest.raises(InvalidState):
             client.rotate_key(created.id)
         assert [(change.what, change.outcome) for change in client.audit()] == [
-            ("key.revoke", ""), ("key.rotate", ""), ("key.rotate", ""), ("key.create", ""),
-        ]  # fmt: skip
+            ("key.revoke", ""),
+            ("key.rotate", ""),
+            ("key.rotate", ""),
+            ("key.create", ""),
+        ]
         assert [change.what for change in client.audit(what="key.re", limit=2)] == ["key.revoke"]
         assert client.audit(by="ben") == client.audit(since=created.created_at + 9_999) == []
 

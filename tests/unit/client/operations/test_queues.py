@@ -52,12 +52,25 @@ def test_request_contains_the_changes() -> None:
 def test_seconds_become_milliseconds_and_none_resets() -> None:
     retry = Retry(max_attempts=3, backoff_base=0.5, factor=1.5, cap=9, jitter=0.1)
     request = request_of(
-        "set_queue", "mail", max_length=5, timeout=1.5, expires_in=2, result_ttl=None, retry=retry, finished_keep=0, dead_keep=None
-    )  # fmt: skip
+        "set_queue",
+        "mail",
+        max_length=5,
+        timeout=1.5,
+        expires_in=2,
+        result_ttl=None,
+        retry=retry,
+        finished_keep=0,
+        dead_keep=None,
+    )
     assert request.changes == {
-        "max_length": 5, "timeout_ms": 1_500, "expires_in_ms": 2_000, "result_ttl_ms": None, "finished_keep_ms": 0,
-        "dead_keep_ms": None, "retry": [3, 500, 1_500, 9_000, 100],
-    }  # fmt: skip
+        "max_length": 5,
+        "timeout_ms": 1_500,
+        "expires_in_ms": 2_000,
+        "result_ttl_ms": None,
+        "finished_keep_ms": 0,
+        "dead_keep_ms": None,
+        "retry": [3, 500, 1_500, 9_000, 100],
+    }
     assert request_of("set_queue", "mail", retry=None, max_length=None).changes == {"retry": None, "max_length": None}
 
 

@@ -174,11 +174,18 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(harness)
         harness.node.change_voters(["n1", "n2", "n3", "n4"])
 
 
-@pytest.mark.parametrize(("voters", "reason"), [
-    (["n1", "n2", "n3"], "exactly one voter"), (["n1"], "exactly one voter"), ([], "exactly one voter"),
-    (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"), (["n1", "n2", "n4"], "exactly one voter"),
-    (["n1", "n2", "n3", ""], "exactly one voter"), (["n2", "n3"], "n1 is the leader"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("voters", "reason"),
+    [
+        (["n1", "n2", "n3"], "exactly one voter"),
+        (["n1"], "exactly one voter"),
+        ([], "exactly one voter"),
+        (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"),
+        (["n1", "n2", "n4"], "exactly one voter"),
+        (["n1", "n2", "n3", ""], "exactly one voter"),
+        (["n2", "n3"], "n1 is the leader"),
+    ],
+)
 def test_multi_step_change_is_rejected(harness, voters, reason):
     """The leader cannot remove itself, because SyncObj silently ignores that (line 1405)."""
     harness.become_leader()

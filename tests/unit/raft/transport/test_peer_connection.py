@@ -122,10 +122,19 @@ def test_unauthenticated_peer_gets_no_close_reason() -> None:
 
 @pytest.mark.parametrize(
     "ident",
-    [b"", b"\xff", cbor.dumps(1), cbor.dumps(["c", "n1", None, "n2"]), cbor.dumps([None, "", None, "n2"]),
-     cbor.dumps([None, "n1", None, "n2", 0]), cbor.dumps([None, "n1", None, "n2", True]), cbor.dumps([None, "n1", None, "n2", 1, 1]),
-     cbor.dumps([None, "n1", b"short", "n2"]), cbor.dumps([None, "n" * 500, None, "n2"])],
-)  # fmt: skip
+    [
+        b"",
+        b"\xff",
+        cbor.dumps(1),
+        cbor.dumps(["c", "n1", None, "n2"]),
+        cbor.dumps([None, "", None, "n2"]),
+        cbor.dumps([None, "n1", None, "n2", 0]),
+        cbor.dumps([None, "n1", None, "n2", True]),
+        cbor.dumps([None, "n1", None, "n2", 1, 1]),
+        cbor.dumps([None, "n1", b"short", "n2"]),
+        cbor.dumps([None, "n" * 500, None, "n2"]),
+    ],
+)
 def test_malformed_identity_is_rejected(ident: bytes) -> None:
     with pytest.raises(ProtocolError, match="IDENT"):
         Ident.decode(ident)
@@ -210,12 +219,18 @@ def test_first_release_ignores_tokens() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields", [
-        [1, 0, {}], [1, 0, {"number": 1, "marks": []}], [1, 0, {"number": 1, "marks": [b"short"]}],
-        [1, 0, {"number": 1, "marks": [b"a" * 8, b"b" * 8]}], [1, 0, {"number": "1", "marks": [b"a" * 8]}],
-        [1, 0, {"number": 1 << 63, "marks": [b"a" * 8]}], [1, 0, {"number": 900, "marks": [b"a" * 8] * 900}], [1, 0, 5],
-    ]
-)  # fmt: skip
+    "fields",
+    [
+        [1, 0, {}],
+        [1, 0, {"number": 1, "marks": []}],
+        [1, 0, {"number": 1, "marks": [b"short"]}],
+        [1, 0, {"number": 1, "marks": [b"a" * 8, b"b" * 8]}],
+        [1, 0, {"number": "1", "marks": [b"a" * 8]}],
+        [1, 0, {"number": 1 << 63, "marks": [b"a" * 8]}],
+        [1, 0, {"number": 900, "marks": [b"a" * 8] * 900}],
+        [1, 0, 5],
+    ],
+)
 def test_malformed_tokens_are_rejected(fields: list[object]) -> None:
     pair = Pair()
     pair.move()

@@ -24,12 +24,17 @@ class Node:
         self.notifications: list[object] = []
         self.stopped: list[object] = []
         self.table = PeerTable(
-            get_ident=lambda: Ident(b"c" * 16, name, b"i" * 16, ""), peers=peers, secret=b"s" * 32, validate_peer=lambda _: None,
+            get_ident=lambda: Ident(b"c" * 16, name, b"i" * 16, ""),
+            peers=peers,
+            secret=b"s" * 32,
+            validate_peer=lambda _: None,
             on_message=lambda ident, channel, message: self.notifications.append((ident.node_id, channel, message)),
             on_change=lambda peer, is_reachable: self.notifications.append((peer, is_reachable)),
-            on_peer_exit=lambda peer: self.notifications.append((peer, "gone")), stop=self.stopped.append, clock=clock,
+            on_peer_exit=lambda peer: self.notifications.append((peer, "gone")),
+            stop=self.stopped.append,
+            clock=clock,
             random=SeededRandom(int(name[1:])),
-        )  # fmt: skip
+        )
 
     def accepted(self) -> ConnectionHandle:
         connection = self.table.on_accepted(lambda: self.stopped.append(connection))

@@ -26,11 +26,17 @@ class Node:
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.table = PeerTable(
-            get_ident=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""), peers=["n2"], secret=SECRET,
-            validate_peer=lambda ident: None if ident == MEMBER else Rejection(ADVICE), on_message=lambda *_: None,
-            on_change=lambda *_: None, on_peer_exit=lambda _: None, stop=lambda _: None, clock=self.clock,
+            get_ident=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""),
+            peers=["n2"],
+            secret=SECRET,
+            validate_peer=lambda ident: None if ident == MEMBER else Rejection(ADVICE),
+            on_message=lambda *_: None,
+            on_change=lambda *_: None,
+            on_peer_exit=lambda _: None,
+            stop=lambda _: None,
+            clock=self.clock,
             random=SeededRandom(1),
-        )  # fmt: skip
+        )
 
     def connect(self, ident: Ident) -> PeerConnection:
         link = PeerConnection(Side.INITIATOR, ident, SECRET, lambda _: None, self.clock, SeededRandom(2))

@@ -146,8 +146,8 @@ async def test_both_sides_report_unknown_ca() -> None:
     _, client = tls_contexts()
     assert await reasons(server, client) == (
         "this node's certificate is not signed by a CA in the peer's tls.ca_file",
-            "the peer's certificate is not signed by a CA in this node's tls.ca_file"
-    )  # fmt: skip
+        "the peer's certificate is not signed by a CA in this node's tls.ca_file",
+    )
 
 
 async def test_disconnect_during_handshake_is_not_a_tls_error() -> None:

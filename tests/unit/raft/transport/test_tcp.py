@@ -80,10 +80,14 @@ class Peer:
         transport = PeerTransport(
             get_ident=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
             peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
-            secret=self.secret, validate_peer=self.validate_peer, on_message=message, on_change=change,
+            secret=self.secret,
+            validate_peer=self.validate_peer,
+            on_message=message,
+            on_change=change,
             on_peer_exit=gone,
-            clock=self.clock, random=RealRandom(),
-        )  # fmt: skip
+            clock=self.clock,
+            random=RealRandom(),
+        )
         self.transport = transport
         async with trio.open_nursery() as nursery:
             nursery.start_soon(transport.run, self.listener)

@@ -75,13 +75,23 @@ def test_invalid_steps_are_reported(parts: list[list[Line]], rows: list[str]) ->
 def test_progress_resets_attempt_count(further: bool, attempt: int) -> None:
     failed = [report(n, 10 * n, 10 * n + 1, f(10 * n), outcome="fail") for n in (3, 4)]
     end: Line = {
-        "final": "a", "state": "pending", "fence": f(40), "attempt": attempt, "crashes": 0, "reason": None, "body": None,
-        "fences": [f(30), f(40)], "outcomes": ["failed", "failed"],
-    }  # fmt: skip
+        "final": "a",
+        "state": "pending",
+        "fence": f(40),
+        "attempt": attempt,
+        "crashes": 0,
+        "reason": None,
+        "body": None,
+        "fences": [f(30), f(40)],
+        "outcomes": ["failed", "failed"],
+    }
     parts = [
-        granted(5, 28, f(30)), failed[0], granted(7, 32, f(40), attempt=2),
-        remember(9, 36, f(40), 0, further=further), failed[1],
-    ]  # fmt: skip
+        granted(5, 28, f(30)),
+        failed[0],
+        granted(7, 32, f(40), attempt=2),
+        remember(9, 36, f(40), 0, further=further),
+        failed[1],
+    ]
     begun = submit(1, 0, 5, index=5)
     for fields, wrong in ((attempt, []), (5 - attempt, ["count"])):
         again = granted(11, 50, f(50), "row 0", attempt=fields)
@@ -90,9 +100,16 @@ def test_progress_resets_attempt_count(further: bool, attempt: int) -> None:
 
 def final(id: str, state: str, fence: int, reason: str | None = None) -> Line:
     return {
-        "final": id, "state": state, "fence": fence, "attempt": 1, "crashes": 0, "reason": reason,
-        "body": "ok" if state == "completed" else None, "fences": [fence] if fence else [], "outcomes": [],
-    }  # fmt: skip
+        "final": id,
+        "state": state,
+        "fence": fence,
+        "attempt": 1,
+        "crashes": 0,
+        "reason": reason,
+        "body": "ok" if state == "completed" else None,
+        "fences": [fence] if fence else [],
+        "outcomes": [],
+    }
 
 
 @pytest.mark.parametrize(

@@ -292,11 +292,20 @@ def test_kept_for_task_cannot_be_purged_manually(is_group: bool, is_own: bool) -
 
 @pytest.mark.parametrize(
     "body",
-    [None, [[], None, True], [[[b"short", True]], None, True], [[[id_of(2), True]], -1, True], [[[id_of(2)]], 1, True],
-     [[[id_of(2), False]], None, None], [[[id_of(2), False]] * (limits.AWAITED_MAX + 1), None, True],
-     [[[id_of(2), False]], None, True, [b"short"]], [[[id_of(2), False]], None, True, [], [""]],
-     [[], None, True, [], []], [[], 1, True, [], [], []]],
-)  # fmt: skip
+    [
+        None,
+        [[], None, True],
+        [[[b"short", True]], None, True],
+        [[[id_of(2), True]], -1, True],
+        [[[id_of(2)]], 1, True],
+        [[[id_of(2), False]], None, None],
+        [[[id_of(2), False]] * (limits.AWAITED_MAX + 1), None, True],
+        [[[id_of(2), False]], None, True, [b"short"]],
+        [[[id_of(2), False]], None, True, [], [""]],
+        [[], None, True, [], []],
+        [[], 1, True, [], [], []],
+    ],
+)
 def test_malformed_wait_body_is_rejected(body: Any) -> None:
     d, fence = begun()
     before = d.digest()

@@ -18,9 +18,16 @@ from tq.statemachine.queues import queue_settings as q
 from tq.statemachine.queues.queue_settings import DEFAULT, Pause, QueueSettings, QueueSettingsIndex, apply_changes
 
 ALL: list[list[Any]] = [
-    ["paused", True], ["reason", "why"], ["max_length", 5], ["timeout_ms", 1], ["expires_in_ms", 2], ["result_ttl_ms", 0],
-    ["retry", [3, 1, 2_000, 5, 0]], ["finished_keep_ms", 0], ["dead_keep_ms", 7],
-]  # fmt: skip
+    ["paused", True],
+    ["reason", "why"],
+    ["max_length", 5],
+    ["timeout_ms", 1],
+    ["expires_in_ms", 2],
+    ["result_ttl_ms", 0],
+    ["retry", [3, 1, 2_000, 5, 0]],
+    ["finished_keep_ms", 0],
+    ["dead_keep_ms", 7],
+]
 
 
 def change(*changes: list[Any], before: QueueSettings = DEFAULT, by: str = "ana", now_ms: int = 9) -> QueueSettings:
@@ -57,11 +64,21 @@ def test_new_pause_replaces_old_unless_identical() -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("paused", 1), ("max_length", -1), ("max_length", True), ("max_length", limits.QUEUE_LENGTH_MAX + 1), ("max_length", "5"),
-        ("timeout_ms", 0), ("expires_in_ms", 0), ("result_ttl_ms", -1), ("finished_keep_ms", limits.DURATION_MS_MAX + 1),
-        ("dead_keep_ms", 1.5), ("retry", [1]), ("retry", [0, 1, 2_000, 5, 0]), ("retry", 5),
+        ("paused", 1),
+        ("max_length", -1),
+        ("max_length", True),
+        ("max_length", limits.QUEUE_LENGTH_MAX + 1),
+        ("max_length", "5"),
+        ("timeout_ms", 0),
+        ("expires_in_ms", 0),
+        ("result_ttl_ms", -1),
+        ("finished_keep_ms", limits.DURATION_MS_MAX + 1),
+        ("dead_keep_ms", 1.5),
+        ("retry", [1]),
+        ("retry", [0, 1, 2_000, 5, 0]),
+        ("retry", 5),
     ],
-)  # fmt: skip
+)
 def test_out_of_range_setting_is_named(name: str, value: Any) -> None:
     with pytest.raises(InvalidRequest) as error:
         change([name, value])
@@ -109,13 +126,14 @@ def test_unknown_or_repeated_setting_is_rejected() -> None:
 
 settings = st.builds(
     QueueSettings,
-    st.none() | st.builds(Pause, st.text(min_size=1, max_size=3), st.integers(0, 1 << 48), st.none() | st.text(max_size=3)),
+    st.none()
+    | st.builds(Pause, st.text(min_size=1, max_size=3), st.integers(0, 1 << 48), st.none() | st.text(max_size=3)),
     *[st.none() | st.integers(0, 1 << 40)] * 4,
     st.none() | st.builds(Retry, *[st.integers(0, 1 << 30)] * 5),
     *[st.none() | st.integers(0, 1 << 40)] * 4,
     *[st.none() | st.builds(Rate, *[st.integers(1, 1 << 30)] * 3)] * 2,
     st.none() | st.integers(0, 1 << 40),
-)  # fmt: skip
+)
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), settings), max_size=6))

@@ -83,8 +83,12 @@ def test_settings_operation_is_idempotent() -> None:
 
 @pytest.mark.parametrize(
     ("changes", "error"),
-    [({"colour": 1}, Unsupported), ({"max_length": -1}, InvalidRequest), ({"paused": True, "max_length": ""}, InvalidRequest)],
-)  # fmt: skip
+    [
+        ({"colour": 1}, Unsupported),
+        ({"max_length": -1}, InvalidRequest),
+        ({"paused": True, "max_length": ""}, InvalidRequest),
+    ],
+)
 def test_rejected_settings_change_nothing(changes: dict[str, Any], error: type[Exception]) -> None:
     d = Driver()
     set_queue(d, max_length=5)

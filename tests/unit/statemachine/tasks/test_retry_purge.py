@@ -62,11 +62,18 @@ def test_retry_and_purge_errors_give_reason() -> None:
     d.claim()
     ids = [id_of(n) for n in (1, 2, 3, 4)]
     assert codes(d.execute(c.Retry(d.new_operation_id(), ids))) == [
-        (4, "INVALID_STATE"), (3, "INVALID_STATE"), (2, "INVALID_STATE"), (None, "NOT_FOUND"),
-    ]  # fmt: skip
+        (4, "INVALID_STATE"),
+        (3, "INVALID_STATE"),
+        (2, "INVALID_STATE"),
+        (None, "NOT_FOUND"),
+    ]
     assert codes(d.execute(c.Purge(d.new_operation_id(), [*ids, ids[0]]))) == [
-        (4, None), (3, "INVALID_STATE"), (2, "INVALID_STATE"), (None, "NOT_FOUND"), (None, "NOT_FOUND"),
-    ]  # fmt: skip
+        (4, None),
+        (3, "INVALID_STATE"),
+        (2, "INVALID_STATE"),
+        (None, "NOT_FOUND"),
+        (None, "NOT_FOUND"),
+    ]
 
 
 def test_operation_is_idempotent_within_window() -> None:

@@ -39,9 +39,14 @@ def random_driver(seed: int) -> Driver:
         for number in numbers[at : at + 6]:
             more: dict[str, Any] = rng.choice([{}, {}, {}, {"delay_ms": 10_000}, {"expires_in_ms": 1}])
             spec = Spec(
-                id_of(number), rng.choice("ab"), b"", rng.choice(("left", "right")), rng.choice((50, 150)),
-                tags=tuple(rng.sample(("t", "u", "tu"), rng.randrange(3))), **more,
-            )  # fmt: skip
+                id_of(number),
+                rng.choice("ab"),
+                b"",
+                rng.choice(("left", "right")),
+                rng.choice((50, 150)),
+                tags=tuple(rng.sample(("t", "u", "tu"), rng.randrange(3))),
+                **more,
+            )
             d.execute(c.Submit([encode(spec)]))
         for session in (SESSION, W2):
             for id, fence in d.claim(2, session=session):

@@ -61,15 +61,29 @@ def test_task_view_has_all_fields_and_requested_parts() -> None:
 def test_task_view_shows_submitted_options() -> None:
     d = Driver()
     sent: dict[str, Any] = {
-        "payload": b"p", "content_type": "text/plain", "tags": ("a", "b"), "headers": (("h", "v"),), "timeout_ms": 5,
-        "expires_in_ms": 6, "deadline_ms": 7, "priority": 3, "queue": "q",
-    }  # fmt: skip
+        "payload": b"p",
+        "content_type": "text/plain",
+        "tags": ("a", "b"),
+        "headers": (("h", "v"),),
+        "timeout_ms": 5,
+        "expires_in_ms": 6,
+        "deadline_ms": 7,
+        "priority": 3,
+        "queue": "q",
+    }
     d.submit(1, **sent)
     view = d.view(1)
-    assert {name: view[name] for name in ("payload", "content_type", "tags", "headers", "timeout_ms", "priority", "queue")} == {
-        "payload": b"p", "content_type": "text/plain", "tags": ["a", "b"], "headers": {"h": "v"}, "timeout_ms": 5, "priority": 3,
+    assert {
+        name: view[name] for name in ("payload", "content_type", "tags", "headers", "timeout_ms", "priority", "queue")
+    } == {
+        "payload": b"p",
+        "content_type": "text/plain",
+        "tags": ["a", "b"],
+        "headers": {"h": "v"},
+        "timeout_ms": 5,
+        "priority": 3,
         "queue": "q",
-    }  # fmt: skip
+    }
     assert (view["expires_ms"], view["deadline_ms"]) == (d.now_ms + 6, d.now_ms + 7)
 
 
@@ -149,10 +163,20 @@ def test_explain_reports_progress_of_finished_tasks() -> None:
 @pytest.mark.parametrize(
     ("ms", "text"),
     [
-        (0, "0 ms"), (999, "999 ms"), (1_000, "1 s"), (1_500, "1.5 s"), (9_900, "9.9 s"), (38_100, "38 s"), (60_000, "1 min"),
-        (150_000, "2 min 30 s"), (3_600_000, "1 h"), (3_661_000, "1 h 1 min"), (86_400_000, "1 d"), (97_200_000, "1 d 3 h"),
+        (0, "0 ms"),
+        (999, "999 ms"),
+        (1_000, "1 s"),
+        (1_500, "1.5 s"),
+        (9_900, "9.9 s"),
+        (38_100, "38 s"),
+        (60_000, "1 min"),
+        (150_000, "2 min 30 s"),
+        (3_600_000, "1 h"),
+        (3_661_000, "1 h 1 min"),
+        (86_400_000, "1 d"),
+        (97_200_000, "1 d 3 h"),
     ],
-)  # fmt: skip
+)
 def test_durations_are_readable(ms: int, text: str) -> None:
     d = Driver()
     d.submit(1, delay_ms=ms or 1)
@@ -179,8 +203,16 @@ def test_counts_and_queues() -> None:
     d = driver_with_all_states()
     d.now_ms += 700  # Time passes without a log entry.
     assert queries.count_tasks(d.txn) == {
-        "waiting": 0, "scheduled": 1, "pending": 3, "running": 1, "completed": 1, "cancelled": 1, "expired": 1, "skipped": 0, "dead": 1,
-    }  # fmt: skip
+        "waiting": 0,
+        "scheduled": 1,
+        "pending": 3,
+        "running": 1,
+        "completed": 1,
+        "cancelled": 1,
+        "expired": 1,
+        "skipped": 0,
+        "dead": 1,
+    }
     default, other = d.queues()
     assert (default["name"], default["pending"], default["running"]) == (
         "default",
@@ -313,8 +345,9 @@ def test_sessions_and_leases() -> None:
     d.open_session()
     d.open_session(b"another".ljust(16), types=("x",), queues=("q", "r"))
     assert list(queries.iter_sessions(d.txn)) == [
-        (b"another".ljust(16), ("worker", ["x"], ["q", "r"], None)), (SESSION, ("worker", ["echo"], ["default"], None)),
-    ]  # fmt: skip
+        (b"another".ljust(16), ("worker", ["x"], ["q", "r"], None)),
+        (SESSION, ("worker", ["echo"], ["default"], None)),
+    ]
     assert queries.last_seq(d.txn, SESSION) == -1
     d.submit(1, 2)
     (_, one), (_, two) = d.claim(2)

@@ -18,9 +18,21 @@ from tq.web.api.routes import OPERATIONS
 from tq.web.api.schemas import Array, Base64, Boolean, Integer, Nullable, Number, SingleLine
 
 BY_HTTP_ALONE = {
-    "create_key", "drain_worker", "follow_task", "get_cluster", "get_history", "get_stats", "list_audit", "list_failures", "list_keys",
-    "list_problems", "list_workers", "revoke_key", "rotate_key", "transfer_leadership",
-}  # fmt: skip
+    "create_key",
+    "drain_worker",
+    "follow_task",
+    "get_cluster",
+    "get_history",
+    "get_stats",
+    "list_audit",
+    "list_failures",
+    "list_keys",
+    "list_problems",
+    "list_workers",
+    "revoke_key",
+    "rotate_key",
+    "transfer_leadership",
+}
 """Administrative operations, which gRPC does not offer."""
 
 

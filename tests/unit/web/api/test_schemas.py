@@ -45,13 +45,37 @@ def test_valid_json_value_is_accepted(kind: Validator, value: Any, expected: Any
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
-        (Name(), " a"), (Name(), "a\n"), (Name(), ""), (Name(), "a" * 129), (Name(), "\ud800"), (Name(), 5), (SingleLine(), "a\0"),
-        (Integer(0, 9), 5.5), (Integer(0, 9), True), (Integer(0, 9), 10), (Integer(0, 9), "5"), (Number(0, 9), float("nan")), (Boolean(), 1), (Boolean(), "true"),
-        (Choice("a"), "b"), (Choice("a"), ["a"]), (Array(Name(), 1, 2), []), (Array(Name(), 0, 9, is_unique=True), ["a", "a"]), (Array(Name()), "a"),
-        (Base64(), "/w="), (Base64(), "ü"), (Base64(), None), (StringMap(1), {"a": 1}), (StringMap(0), {"a": ""}), (UUID, "-" * 32),
-        (TASK, {"type": "t", "delay": 1, "not_before": 1}), (TASK, {}), (TASK, {"type": "t", "typo": 1}), (TASK, []),
+        (Name(), " a"),
+        (Name(), "a\n"),
+        (Name(), ""),
+        (Name(), "a" * 129),
+        (Name(), "\ud800"),
+        (Name(), 5),
+        (SingleLine(), "a\0"),
+        (Integer(0, 9), 5.5),
+        (Integer(0, 9), True),
+        (Integer(0, 9), 10),
+        (Integer(0, 9), "5"),
+        (Number(0, 9), float("nan")),
+        (Boolean(), 1),
+        (Boolean(), "true"),
+        (Choice("a"), "b"),
+        (Choice("a"), ["a"]),
+        (Array(Name(), 1, 2), []),
+        (Array(Name(), 0, 9, is_unique=True), ["a", "a"]),
+        (Array(Name()), "a"),
+        (Base64(), "/w="),
+        (Base64(), "ü"),
+        (Base64(), None),
+        (StringMap(1), {"a": 1}),
+        (StringMap(0), {"a": ""}),
+        (UUID, "-" * 32),
+        (TASK, {"type": "t", "delay": 1, "not_before": 1}),
+        (TASK, {}),
+        (TASK, {"type": "t", "typo": 1}),
+        (TASK, []),
     ],
-)  # fmt: skip
+)
 def test_invalid_json_value_is_rejected(kind: Validator, value: Any) -> None:
     with pytest.raises(InvalidRequest):
         kind.validate("x", value)
@@ -60,10 +84,14 @@ def test_invalid_json_value_is_rejected(kind: Validator, value: Any) -> None:
 @pytest.mark.parametrize(
     ("kind", "texts", "expected"),
     [
-        (Integer(), ["12"], 12), (Number(), ["1.5e1"], 15.0), (Boolean(), ["true"], True), (Array(Name()), ["a", "b"], ["a", "b"]),
-        (Nullable(Integer()), [""], None), (StringMap(2), ["a=b=c"], {"a": "b=c"}),
+        (Integer(), ["12"], 12),
+        (Number(), ["1.5e1"], 15.0),
+        (Boolean(), ["true"], True),
+        (Array(Name()), ["a", "b"], ["a", "b"]),
+        (Nullable(Integer()), [""], None),
+        (StringMap(2), ["a=b=c"], {"a": "b=c"}),
     ],
-)  # fmt: skip
+)
 def test_valid_query_value_is_accepted(kind: Validator, texts: list[str], expected: Any) -> None:
     assert kind.parse("x", texts) == expected
 
@@ -71,10 +99,18 @@ def test_valid_query_value_is_accepted(kind: Validator, texts: list[str], expect
 @pytest.mark.parametrize(
     ("kind", "texts"),
     [
-        (Integer(), ["1_0"]), (Integer(), [" 1"]), (Integer(), ["١"]), (Integer(), ["1", "2"]), (Number(), ["nan"]), (Number(), ["1e999"]), (Number(), ["9" * 5_000]),
-        (Boolean(), ["yes"]), (StringMap(1), ["a"]), (TASK, ["{}"]),
+        (Integer(), ["1_0"]),
+        (Integer(), [" 1"]),
+        (Integer(), ["١"]),
+        (Integer(), ["1", "2"]),
+        (Number(), ["nan"]),
+        (Number(), ["1e999"]),
+        (Number(), ["9" * 5_000]),
+        (Boolean(), ["yes"]),
+        (StringMap(1), ["a"]),
+        (TASK, ["{}"]),
     ],
-)  # fmt: skip
+)
 def test_invalid_query_value_is_rejected(kind: Validator, texts: list[str]) -> None:
     with pytest.raises(InvalidRequest):
         kind.parse("x", texts)

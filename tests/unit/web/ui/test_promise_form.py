@@ -72,8 +72,21 @@ def test_invalid_input_is_rejected(schema: Any, typed: str, pattern: str) -> Non
 
 @pytest.mark.parametrize(
     "header",
-    [None, "", "{", "7", "[]", '{"type": 7}', '{"type": "object", "properties": [1]}', '{"anyOf": [1, {"type": "null"}]}', '{"enum": {}}', "[" * 99_999, '{"type": ["a"]}', '{"type": "object", "properties": {"a": 1}, "required": 7}'],
-)  # fmt: skip
+    [
+        None,
+        "",
+        "{",
+        "7",
+        "[]",
+        '{"type": 7}',
+        '{"type": "object", "properties": [1]}',
+        '{"anyOf": [1, {"type": "null"}]}',
+        '{"enum": {}}',
+        "[" * 99_999,
+        '{"type": ["a"]}',
+        '{"type": "object", "properties": {"a": 1}, "required": 7}',
+    ],
+)
 def test_any_schema_header_yields_a_form(header: str | None) -> None:
     headers = {} if header is None else {PROMISE_SCHEMA_HEADER: header}
     fields = build_fields(get_result_schema(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))

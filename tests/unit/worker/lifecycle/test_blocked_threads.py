@@ -92,8 +92,12 @@ def test_wait_for_a_slow_log_handler_is_ordinary(rig: Rig, is_same_handler: bool
 def broken_objects() -> dict[str, tuple[Callable[[], object], Callable[[], object]]]:
     """Return pairs of a call that blocks on a broken object, and a call that repairs it."""
     lock, semaphore, pool, simple, shared = (
-        threading.Lock(), threading.Semaphore(0), queue.Queue(), queue.SimpleQueue(), queue.Queue(),
-    )  # fmt: skip
+        threading.Lock(),
+        threading.Semaphore(0),
+        queue.Queue(),
+        queue.SimpleQueue(),
+        queue.Queue(),
+    )
     handler, reentrant = logging.StreamHandler(), threading.RLock()
     for held in (lock, shared.mutex, handler.lock, reentrant):
         held.acquire()
@@ -110,7 +114,10 @@ def broken_objects() -> dict[str, tuple[Callable[[], object], Callable[[], objec
     }
 
 
-@pytest.mark.parametrize("kind", ["with", "acquire", "reentrant", "semaphore", "empty pool", "empty simple queue", "queue's lock", "log handler"])  # fmt: skip
+@pytest.mark.parametrize(
+    "kind",
+    ["with", "acquire", "reentrant", "semaphore", "empty pool", "empty simple queue", "queue's lock", "log handler"],
+)
 def test_orphaned_wait_restarts_the_worker_only_after_an_interrupt(kind: str, rig: Rig) -> None:
     blocks, repair = broken_objects()[kind]
     attempt = rig.start(blocks)

@@ -122,10 +122,20 @@ class Execution:
         raw_spec, attempt, crashes, fence, *_more = broker.claim("default")
         spec, (rows, cursor) = parse(raw_spec), queries.read_steps(broker.txn, TASK_ID, b"")
         context = self._latest_context = Context(
-            TASK_ID, spec.type, spec.queue, attempt, crashes, fence, None, dict(spec.headers), None, self,
-            spec.content_type, max_attempts=spec.retry.attempts_max,
+            TASK_ID,
+            spec.type,
+            spec.queue,
+            attempt,
+            crashes,
+            fence,
+            None,
+            dict(spec.headers),
+            None,
+            self,
+            spec.content_type,
+            max_attempts=spec.retry.attempts_max,
             remembered=[broker.now_ms(), rows, cursor] if rows else None,
-        )  # fmt: skip
+        )
         handler = HANDLERS.get(spec.type)
         assert handler is not None
         outcome = await self.runtime.run(handler, spec.payload, context)
