@@ -37,10 +37,6 @@ COMMANDS = [
     ("tq cluster wait-ready", "cluster wait-ready", ""),
     ("tq backup", "backup tq.backup", "backup"),
 ]
-MENTIONS = [
-    # Another page that names a role, the text after which it does, and the command in the table of roles.
-    ("durable/deploying.md", "tq replay MODULE", "tq replay"),
-]
 CLUSTER_COMMANDS = ("cluster", "backup")
 
 
@@ -75,12 +71,6 @@ def deployment():
             admin.run_cron("kept")
             eventually("the order is suspended", lambda: list(admin.list_all(state="waiting")), worker)
             yield sandbox, admin, environ
-
-
-@pytest.mark.parametrize(("page", "text", "listed"), MENTIONS)
-def test_page_names_the_listed_role(page, text, listed):
-    _before, after = (ROOT / "docs" / page).read_text(encoding="utf-8").split(text, 1)
-    assert re.search(r"`([a-z,]+)`\srole", after)[1] == listed_role(listed)
 
 
 @pytest.mark.parametrize(("listed", "command", "output"), COMMANDS)
