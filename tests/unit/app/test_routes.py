@@ -285,6 +285,28 @@ def test_fresh_headers_change_no_key_or_id_and_replays_call_no_middleware():
     assert (recorder.before, recorder.after) == (["saga", "undo_step", "undo_child", "child"], ["saga", "child"])
 
 
+def test_middleware_that_submits_for_a_compensation_does_not_pause_the_replay():
+    class Audit(ClientMiddleware):
+        def before_submit(self, spec):
+            if spec.type == "release":
+                audit.submit()
+            return spec
+
+    app, audited = App(middleware=[Audit()]), []
+    audit, release = app.task(name="audit")(lambda: audited.append(1)), app.task(name="release")(lambda: None)
+
+    @app.durable_task
+    def saga() -> None:
+        step(lambda: None, name="book", undo=release)()
+        sleep(3600)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = saga.submit()
+        broker.advance(3700)
+        assert (broker.client.get(handle.id).state, audited) == ("completed", [1])
+
+
 def test_faulty_middleware_cannot_stop_a_compensation(caplog):
     class Faulty(ClientMiddleware):
         def __init__(self, result):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -27,6 +28,19 @@ def context_outside_step() -> Context | None:
     A step reruns entirely or not at all, so nothing inside a step is recorded separately.
     """
     return None if CURRENT_STEP.get() is not None else CURRENT.get(None)
+
+
+@contextmanager
+def unrecorded(step_id: bytes) -> Iterator[None]:
+    """Treat the block as the inside of a step, because a replay does not run it.
+
+    A middleware or log handler may submit a task there. A replay would pause if the step history recorded that.
+    """
+    token = CURRENT_STEP.set(lambda: step_id)
+    try:
+        yield
+    finally:
+        CURRENT_STEP.reset(token)
 
 
 def may_be_replayed() -> bool:

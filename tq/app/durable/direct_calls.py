@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, Final
 
 from tq.app.definition import Definition
-from tq.app.durable.context import context_outside_step
+from tq.app.durable.context import context_outside_step, unrecorded
 from tq.util.warn_once import OnceLogger
-from tq.worker.context import current
+from tq.worker.context import Context, current
 from tq.worker.durable.branches import STARTED_OPERATIONS
 
 _REPEATED_CALLS: Final = OnceLogger()
@@ -33,18 +33,18 @@ def call_watched(definition: Definition, args: tuple[Any, ...], kwargs: dict[str
     """Call the task's function, and warn if it starts no durable operation."""
     function = partial(definition.function, *args, **kwargs)
     if definition.is_async:
-        return _await_watched(current().type, definition.name, function)
-    with _watching(current().type, definition.name):
+        return _await_watched(current(), definition.name, function)
+    with _watching(current(), definition.name):
         return function()
 
 
-async def _await_watched(caller: str, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+async def _await_watched(caller: Context, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     with _watching(caller, name):
         return await function()
 
 
 @contextmanager
-def _watching(caller: str, name: str) -> Iterator[None]:
+def _watching(caller: Context, name: str) -> Iterator[None]:
     operations: list[str] = []
     token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), operations))
     try:
@@ -55,12 +55,14 @@ def _watching(caller: str, name: str) -> Iterator[None]:
         STARTED_OPERATIONS.reset(token)
         raise
     STARTED_OPERATIONS.reset(token)
-    if not operations:
+    if operations:
+        return
+    with unrecorded(caller.id_bytes):
         _REPEATED_CALLS.warn(
-            (caller, name),
+            (caller.type, name),
             "tq: durable task %s calls task %s directly, outside a step, so every replay repeats the call and its "
             "effects. Use its `.task(...)` to run it as a child task, or call it in a step. If it has no effects, call "
             "its `.function(...)` to avoid this warning.",
-            caller,
+            caller.type,
             name,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from datetime import timedelta
 
@@ -204,3 +205,24 @@ def test_direct_call_that_replays_repeat_is_reported_once(case, is_mistake, runt
     with inline(app):
         assert job.submit().result() == 2
     assert len([record for record in caplog.records if "directly" in record.getMessage()]) == is_mistake
+
+
+def test_log_handler_that_submits_the_warning_does_not_pause_the_replay(monkeypatch):
+    app, alerts = App(), []
+    alert, pure = app.task(name="alert")(lambda: alerts.append(1)), app.task(name="pure")(lambda: None)
+
+    class Alerting(logging.Handler):
+        def emit(self, record):
+            alert.submit()
+
+    @app.durable_task
+    def job() -> None:
+        pure()
+        sleep(3_600)
+
+    monkeypatch.setattr(logging.getLogger("tq.app"), "handlers", [Alerting()])
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(3_700)
+        assert (broker.client.get(handle.id).state, alerts) == ("completed", [1])
