@@ -1,20 +1,19 @@
 """Tracing and volatile headers never turn a repeat into a conflict, and another tenant's task is never a duplicate."""
 
 import asyncio
-import itertools
 import sqlite3
 from contextlib import closing, contextmanager
 
-import attrs
 import pytest
 import sentry_sdk
 from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.sdk.trace import TracerProvider
 
+from tests.unit.app.client_middleware import RequestId
 from tests.unit.app.custom_codecs import Randomized
 from tests.unit.contrib.outbox.fixtures import url
-from tq import App, BatchRefused, BrokerUnavailable, ClientMiddleware, Conflict, TaskSpec, group
+from tq import App, BatchRefused, BrokerUnavailable, Conflict, TaskSpec, group
 from tq.client.operations import repeats as client_repeats
 from tq.contrib.opentelemetry import TracingClient
 from tq.contrib.outbox import Relay, outbox
@@ -24,14 +23,6 @@ from tq.statemachine.tasks import repeats, retention
 from tq.testing import memory_broker
 
 __all__ = ["url"]
-
-
-class RequestId(ClientMiddleware):
-    volatile_headers = ("request",)
-    numbers = itertools.count()
-
-    def before_submit(self, spec):
-        return attrs.evolve(spec, headers={**(spec.headers or {}), "request": str(next(self.numbers))})
 
 
 class Discard(sentry_sdk.transport.Transport):

@@ -7,13 +7,13 @@ import asyncio
 import itertools
 import logging
 import sqlite3
-from contextlib import closing, contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import closing, suppress
 
 import attrs
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
+from tests.unit.app.client_middleware import Recorder, SendTenant, tenant
 from tests.unit.contrib.outbox.fixtures import url
 from tq import (
     After,
@@ -39,31 +39,13 @@ from tq.testing import cluster, inline, memory_broker
 
 __all__ = ["url"]
 
-TENANT = ContextVar("tenant", default="public")
 NUMBERS = itertools.count()
-
-
-class SendTenant(ClientMiddleware):
-    def before_submit(self, spec):
-        if "reject" in spec.tags:
-            raise Fatal("rejected by middleware")
-        priority = 1 if "change" in spec.tags else spec.priority
-        return attrs.evolve(spec, priority=priority, headers={**(spec.headers or {}), "tenant": TENANT.get()})
 
 
 class UseTenant(Middleware):
     def around(self, ctx, call_next):
         with tenant(ctx.headers.get("tenant", "public")):
             return call_next()
-
-
-@contextmanager
-def tenant(name):
-    token = TENANT.set(name)
-    try:
-        yield
-    finally:
-        TENANT.reset(token)
 
 
 class Reversed:
@@ -236,22 +218,6 @@ def test_a_declared_schedule_that_can_never_start_is_reported(caplog):
     app.cron("0 3 * * *")(app.task(name="late", expires_in=30)(lambda: None).options(delay=60))
     app.cron_plans()
     assert "can never start" in caplog.text
-
-
-class Recorder(ClientMiddleware):
-    def __init__(self):
-        self.before, self.after, self.requests = [], [], []
-
-    def before_submit(self, spec):
-        self.before.append(spec.type)
-        return attrs.evolve(spec, headers={**(spec.headers or {}), "request": str(len(self.before))})
-
-    def after_submit(self, spec, submitted):
-        self.after.append(spec.type)
-
-    def around(self, verb, steps):
-        self.requests.append(verb)
-        return steps
 
 
 def run_saga(*middleware):

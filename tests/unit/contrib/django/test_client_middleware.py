@@ -9,8 +9,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.unit.app.test_repeats import RequestId
-from tests.unit.app.test_routes import TENANT, Recorder, SendTenant, tenant
+from tests.unit.app.client_middleware import TENANT, Recorder, RequestId, SendTenant, tenant
 from tests.unit.contrib.django_site import BACKEND, TASKS
 from tq import App, ClientMiddleware, Fatal
 from tq.contrib.django import app, on_commit
