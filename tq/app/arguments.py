@@ -33,8 +33,8 @@ class Parameters:
     def __init__(self, function: Callable[..., Any], name: str, injected: Collection[str] = ()) -> None:
         self.name = name
         self._injected = injected  # The parameters that the worker supplies, which callers cannot pass.
-        # Advice to append to the error for a missing argument, if a decorator might supply that argument.
-        self._decorator_hint = _DECORATOR_HINT if hasattr(function, "__wrapped__") else ""
+        # Advice to append to an error about an argument, if a decorator might supply that argument.
+        self.decorator_hint = _DECORATOR_HINT if hasattr(function, "__wrapped__") else ""
         self.var_args: str | None = None
         self.var_kwargs: str | None = None
         self.positional: list[str] = []  # Parameters that can be passed by position.
@@ -98,7 +98,7 @@ class Parameters:
                 self._bind_extra_keywords(bound, extra)
         for name in self.required:
             if name not in bound:
-                hint = _METHOD_HINT if self.positional[:1] == ["self"] else self._decorator_hint
+                hint = _METHOD_HINT if self.positional[:1] == ["self"] else self.decorator_hint
                 raise self._error(name, f"is missing argument {name!r}{hint}")
         return bound
 
@@ -241,7 +241,10 @@ class Parameters:
 _METHOD_HINT: Final = (
     ". Its first parameter is 'self', but a method cannot be a task. Use a function or a static method."
 )
-_DECORATOR_HINT: Final = ". If a decorator supplies this argument, set `__signature__` on the decorator's wrapper."
+_DECORATOR_HINT: Final = (
+    ". If a decorator supplies this argument, tq still expects it from the caller. Instead, give the parameter the "
+    "default `resource()` and register its value with `@app.resource`, or set `__signature__` on the wrapper."
+)
 _VERSION_HINT: Final = "the task was submitted by another version of the code, or manually with the wrong arguments"
 
 

@@ -1,6 +1,6 @@
-"""Errors for unknown option and attribute names, with hints for misspellings and for Celery's API.
+"""Errors for unknown option and attribute names, with hints for misspellings and for other task queues' APIs.
 
-The hints only improve the message. The exceptions remain ``TypeError`` and ``AttributeError``, and no Celery name
+The hints only improve the message. The exceptions remain ``TypeError`` and ``AttributeError``, and no such name
 becomes an alias.
 """
 
@@ -19,7 +19,7 @@ _BACKOFF: Final = "`retry=Retry(backoff_base=SECONDS, factor=2, cap=SECONDS)`"
 _TIMEOUT: Final = "`timeout=SECONDS`"
 _ALWAYS_ON: Final = "the default behaviour: a task always runs again if its worker dies"
 
-# Each table maps a name that Celery users type to its tq equivalent, which completes the sentence "In tq, use ...".
+# Each table maps a name from another task queue to its tq equivalent, which completes the sentence "In tq, use ...".
 
 SUBMIT_HINTS: Final = {
     "countdown": "`delay=SECONDS`",
@@ -55,6 +55,7 @@ OPTION_HINTS: Final = {
 RETRY_HINTS: Final = {
     "backoff": "`backoff_base=SECONDS` for the first backoff, and `factor=` for its growth",
     "countdown": "`backoff_base=SECONDS`, or `raise Retry.after(SECONDS)` inside a task",
+    "defer": "`raise Retry.after(SECONDS)` inside a task. `Retry(...)` is a retry policy, not an exception",
     "delay": "`backoff_base=SECONDS`",
     "retry_backoff": "`backoff_base=SECONDS`",
     "retry_backoff_max": "`cap=SECONDS`",

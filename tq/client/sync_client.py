@@ -93,9 +93,9 @@ class Client(ClientBase, OperationHost[Operations]):
         brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to the environment variable
             ``TQ_BROKERS``, then ``127.0.0.1:7379``. A ``tqs://`` prefix on any address enables TLS for all brokers,
             including those that the client discovers.
-        api_key: The API key, or the ``Path`` of a file that contains it. The file is reread for each connection.
-            Defaults to the key in the address (``tqs://:KEY@host:port``), then ``TQ_API_KEY``, then
-            ``TQ_API_KEY_FILE``.
+        api_key: The API key as a string or ``SecretStr``, or the ``Path`` of a file that contains it. The file is
+            reread for each connection. Defaults to the key in the address (``tqs://:KEY@host:port``), then
+            ``TQ_API_KEY``, then ``TQ_API_KEY_FILE``.
         tls: True enables TLS, like ``tqs://``. False disables it regardless of environment variables.
         ca_file: A file of CA certificates for verifying the brokers. Setting it enables TLS. Defaults to
             ``TQ_CA_FILE``, then the system's trusted certificates.

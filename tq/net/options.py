@@ -9,7 +9,7 @@ import socket
 import warnings
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 from urllib.parse import unquote
 
 from tq import portability
@@ -24,7 +24,14 @@ from tq.util.submission_log import warn_from_io_loop
 if TYPE_CHECKING:
     from tq.net.tls import ClientTls
 
-Key = str | os.PathLike[str]
+
+class Secret(Protocol):
+    """A wrapper that keeps a string out of logs, such as Pydantic's ``SecretStr``."""
+
+    def get_secret_value(self) -> str: ...
+
+
+Key = str | Secret | os.PathLike[str]
 """An API key, or the path of a key file, which is read again for each connection."""
 Pins = dict[frozenset[Address], ClusterPin]
 """The pinned cluster for each broker list. Clients that share this dictionary stay with the same cluster."""
@@ -56,7 +63,7 @@ class ConnectionOptions:
         self.pin = get_pin({} if pins is None else pins, self.addresses)
         self.tls: ClientTls | None = None
         self._insecure = insecure
-        self._key = api_key if api_key is not None else _key_from_addresses(brokers) or _key_from_environment()
+        self._key = (_key_from_addresses(brokers) or _key_from_environment()) if api_key is None else _unwrap(api_key)
         auth = self.read_auth()  # report an invalid key now, before connecting
         # ``auth`` is ``["key", secret]``. If the key file is a pipe, keep the secret instead of the path.
         if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
@@ -133,6 +140,21 @@ def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
     )
 
 
+def _unwrap(key: object) -> str | os.PathLike[str]:
+    """Return the key or the path in an ``api_key`` argument. Raises InvalidRequest, which never shows the value."""
+    if isinstance(key, str | os.PathLike):
+        return key
+    if isinstance(key, bytes) and os.path.exists(key):
+        return Path(os.fsdecode(key))
+    if hasattr(key, "get_secret_value") and isinstance(secret := key.get_secret_value(), str):
+        return secret
+    raise InvalidRequest(
+        f"cannot use a value of type {type(key).__name__} as `api_key`. Pass the key as a `str` or `SecretStr`, or its "
+        "file as a `Path`",
+        detail={"field": "api_key"},
+    )
+
+
 def _validate_key(key: str) -> str:
     """Return a password, login token or API key in its normal form. Raises InvalidRequest if it is none of these."""
     return key if passwords.parse(key) or logins.parse(key) else api_keys.parse(key).text
@@ -159,7 +181,7 @@ def _key_from_addresses(brokers: str | list[str]) -> str | None:
     return keys.pop() if keys else None
 
 
-def _key_from_environment() -> Key | None:
+def _key_from_environment() -> str | Path | None:
     if os.environ.get("TQ_API_KEY"):
         return os.environ["TQ_API_KEY"]
     file = os.environ.get("TQ_API_KEY_FILE")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import SecretBytes, SecretStr
 
 from tests.support.certificates import Signer
 from tq.auth import api_keys
@@ -26,6 +27,26 @@ def nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_default_options_have_no_credentials() -> None:
     access = ConnectionOptions("a:1")
     assert (access.read_auth(), access.tls) == (None, None)
+
+
+def test_api_key_can_be_a_secret_string(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TQ_API_KEY", OTHER)
+    assert ConnectionOptions("a:1", api_key=SecretStr(KEY)).read_auth() == ["key", KEY]
+
+
+def test_key_file_can_be_named_in_bytes(tmp_path: Path) -> None:
+    path = tmp_path / "key"
+    path.touch(0o600)
+    path.write_text(KEY)
+    assert ConnectionOptions("a:1", api_key=bytes(path)).read_auth() == ["key", KEY]
+
+
+@pytest.mark.parametrize("key", [KEY.encode(), SecretBytes(KEY.encode()), [KEY]], ids=lambda key: type(key).__name__)
+def test_api_key_of_another_type_is_rejected_and_not_shown(key: Any) -> None:
+    with pytest.raises(InvalidRequest, match=type(key).__name__) as caught:
+        ConnectionOptions("a:1", api_key=key)
+    assert caught.value.detail == {"field": "api_key"}
+    assert KEY not in str(caught.value)
 
 
 @pytest.mark.parametrize("brokers", ["tqs://a:1,b:2", "a:1,tqs://b:2", ["tqs://a:1", "b:2"]])
