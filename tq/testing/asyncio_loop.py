@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Final
 
 from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
@@ -15,6 +16,9 @@ from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.durable.loop_timers import track_timeouts
 from tq.worker.executors.asyncio_loop import is_stopped_branch
 from tq.worker.executors.invoke import ainvoke
+
+THREADED_LIBRARIES: Final = frozenset({"aiosqlite"})
+"""Packages that complete each of their futures from their own thread, without calling ``run_in_executor``."""
 
 
 class AsyncioLoop(HandoffLoop):
@@ -97,7 +101,7 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         self._internal_socket_count = len(
             self._virtual_selector.get_map()
         )  # asyncio's wakeup socket is not a handler's work.
-        self._thread_job_count = 0  # The number of `run_in_executor` calls that have not finished.
+        self._thread_job_count = 0  # The number of unfinished futures that a real thread will complete.
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """Log an unhandled error, unless it is the ``Stopped`` with which tq ended a suspended task's coroutine."""
@@ -116,7 +120,20 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         """Run ``func`` on a real thread, and count the job until it ends, so that virtual time does not run ahead of
         it.
         """
-        future = super().run_in_executor(executor, func, *args)
+        return self._count_thread_job(super().run_in_executor(executor, func, *args))
+
+    def create_future(self) -> asyncio.Future[Any]:
+        """Create a future, and count it as a thread's job if the caller is one of ``THREADED_LIBRARIES``.
+
+        Only the caller distinguishes such a future from one that waits for a coroutine or for virtual time.
+        """
+        future = super().create_future()
+        caller = (frame := inspect.currentframe()) and frame.f_back
+        del frame  # A frame that refers to itself would keep the future alive until the next garbage collection.
+        is_threaded = caller is not None and caller.f_globals.get("__package__") in THREADED_LIBRARIES
+        return self._count_thread_job(future) if is_threaded else future
+
+    def _count_thread_job(self, future: asyncio.Future[Any]) -> asyncio.Future[Any]:
         self._thread_job_count += 1
         future.add_done_callback(self._on_thread_job_done)
         return future
