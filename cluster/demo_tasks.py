@@ -9,7 +9,7 @@ import attrs
 
 from tq import App, Priority, Retry, current
 
-app = App()
+app = App(edition=2027)
 
 
 @attrs.frozen

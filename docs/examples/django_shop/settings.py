@@ -35,18 +35,10 @@ DATABASES = {
 TASKS = {
     "default": {
         "BACKEND": "tq.contrib.django.TqBackend",
-        "OPTIONS": {
-            "enqueue_on_commit": True,
-            "submit_on_commit": True,
-            "deduplicate_replays": True,
-            "runtime": "asyncio",
-            "unreachable_timeout": 3,
-            "timeout": 5,
-        },
+        "OPTIONS": {"edition": 2027, "unreachable_timeout": 3, "timeout": 5},
     }
 }
 TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.
 
-if sys.argv[1:2] == ["test"] or os.environ.get("PYTEST_VERSION"):  # Tests must not reach a real broker.
-    TASKS["default"]["OPTIONS"] |= {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.1}
-    TQ_OUTBOX = None
+if sys.argv[1:2] == ["test"] or os.environ.get("PYTEST_VERSION"):
+    TQ_OUTBOX = None  # Tests have no relay, so they submit directly to their in-memory broker.

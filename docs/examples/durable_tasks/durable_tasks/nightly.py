@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime
 from durable_tasks.fakes import WAREHOUSE
 from tq import App, current, group, step
 
-app = App()
+app = App(edition=2027)
 
 
 @app.task(name="durable_tasks.nightly.drop")
@@ -31,7 +31,7 @@ create = step(undo=drop)(WAREHOUSE.create)
 
 
 @app.cron("0 3 * * *", tz="Europe/Berlin")
-@app.durable_task(wait_for_cleanup=True)
+@app.durable_task
 async def nightly() -> int:
     day = datetime.fromtimestamp(current().scheduled_at or 0, UTC).date()
     table = await choose_table(day)

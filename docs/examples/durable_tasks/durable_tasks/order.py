@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from durable_tasks.fakes import BANK, SHOP
 from tq import App, Fatal, Retry, WaitTimeout, current, sleep, step
 
-app = App()
+app = App(edition=2027)
 DAY = 24 * 3600
 
 
@@ -20,7 +20,7 @@ class Delivery:
 delivered = app.promise("delivered", Delivery)
 
 
-@app.task(name="durable_tasks.order.refund", retry=Retry(max_attempts=20))
+@app.task(name="durable_tasks.order.refund")
 async def refund(order: str, cents: int) -> None:
     # In a compensation, step_id is the ID of the original step, so it identifies the charge even if that step was
     # interrupted. The bank also voids the key, so a charge that arrives late is rejected.
@@ -33,7 +33,8 @@ async def charge(order: str, cents: int) -> str:
     return await BANK.charge(cents, key=current().step_id)
 
 
-@app.durable_task(wait_for_cleanup=True)
+# The refund starts when the attempts run out, so they must outlast an outage of the bank or the shop.
+@app.durable_task(retry=Retry(max_attempts=20))
 async def sell(order: str, cents: int) -> str:
     await charge(order, cents)
     await step(SHOP.send)(order)

@@ -5,15 +5,15 @@ The test sees each call and can delay its response. The review is requested afte
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
-import socket
 import socketserver
 import threading
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import trio
 from durable_tasks import order
 
 from tq import Fatal, sleep
@@ -62,14 +62,10 @@ class _Call(socketserver.StreamRequestHandler):
 
 
 async def call(name: str, *arguments: Any) -> None:
-    await trio.to_thread.run_sync(_call, name, arguments)
-
-
-def _call(name: str, arguments: tuple[Any, ...]) -> None:
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(os.environ[SERVICES])
-        connection.sendall(json.dumps([name, arguments]).encode() + b"\n")
-        if connection.recv(10) != b"done":
+    reader, writer = await asyncio.open_unix_connection(os.environ[SERVICES])
+    with closing(writer):
+        writer.write(json.dumps([name, arguments]).encode() + b"\n")
+        if await reader.read() != b"done":
             raise ConnectionError(f"no response to {name}")
 
 
