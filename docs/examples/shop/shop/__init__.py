@@ -1,1 +1,1 @@
-"""A shop that charges orders and sends receipts."""
+"""A shop that takes orders, charges them, sends mail and reports its sales."""

@@ -1,14 +1,16 @@
-"""A fake payment service. As with a real one, its charges survive a worker crash."""
+"""Stand-ins for a payment service and a mail server. A real shop would call their APIs here."""
 
-from __future__ import annotations
+import logging
 
-
-class BankAway(Exception):
-    """A temporary error: the bank is unavailable."""
+log = logging.getLogger(__name__)
 
 
-class CardRefused(Exception):
-    """A permanent error: the card was declined."""
+class BankUnavailable(Exception):
+    """A temporary error, after which the charge can be retried."""
+
+
+class CardDeclined(Exception):
+    """A permanent error."""
 
 
 class Bank:
@@ -16,20 +18,20 @@ class Bank:
 
     Attributes:
         statement: The charges, as (card, cents) pairs.
-        is_away: Set this to simulate an outage.
+        is_down: Set this to simulate an outage.
     """
 
     def __init__(self) -> None:
         self.statement: list[tuple[str, int]] = []
-        self.is_away = False
+        self.is_down = False
         self._receipts: dict[str, str] = {}
 
-    def charge(self, card: str, cents: int, key: str | None = None) -> str:
+    async def charge(self, card: str, cents: int, key: str | None = None) -> str:
         """Charge the card and return a receipt number. A repeated key returns the original receipt."""
-        if self.is_away:
-            raise BankAway
+        if self.is_down:
+            raise BankUnavailable
         if card == "stolen":
-            raise CardRefused(card)
+            raise CardDeclined(card)
         if key is not None and key in self._receipts:
             return self._receipts[key]
         self.statement.append((card, cents))
@@ -39,4 +41,6 @@ class Bank:
         return receipt
 
 
-BANK = Bank()
+class Mailer:
+    async def send(self, to: str, text: str) -> None:
+        log.info("mail to %s: %s", to, text)

@@ -1,37 +1,40 @@
 """Unit tests. With ``inline``, ``submit`` returns when the task has finished."""
 
-from __future__ import annotations
-
+import asyncio
 from datetime import date
 
 import pytest
-from shop import bank
-from shop.tasks import MAIL, Order, charge, remind
+from fakes import FakeMailer
+from shop.models import Order
+from shop.services import Bank
+from shop.tasks import charge, remind
 
 from tq import InvalidRequest, TaskFailed
+from tq.contrib.outbox import Relay
 from tq.testing import Inline
 
-ORDER = Order(1, "4242", 1999, "a@example.org", date(2026, 12, 24))
+
+def test_order_is_charged_and_a_receipt_sent(
+    tq_inline: Inline, order: Order, relay: Relay, bank: Bank, mailer: FakeMailer
+) -> None:
+    assert charge.submit(order).result() == "R1"
+    assert bank.statement == [("4242", 1999)]
+    assert relay.send() == 1
+    assert mailer.sent == [("a@example.org", "Thank you. Your receipt: R1")]
 
 
-def test_an_order_is_charged_and_a_receipt_sent(tq_inline: Inline) -> None:
-    handle = charge.submit(ORDER)
-    assert handle.result() == "R1"
-    assert bank.BANK.statement == [("4242", 1999)]
-    assert MAIL == [("a@example.org", "Thank you. Your receipt: R1")]
-
-
-def test_declined_card_is_not_retried(tq_inline: Inline) -> None:
-    handle = charge.submit(Order(2, "stolen", 500, "b@example.org"))
-    with pytest.raises(TaskFailed, match="CardRefused"):
+def test_declined_card_is_not_retried(tq_inline: Inline, order: Order, relay: Relay) -> None:
+    order.card = "stolen"
+    handle = charge.submit(order)
+    with pytest.raises(TaskFailed, match="CardDeclined"):
         handle.result()
     assert handle.status().attempt == 1
-    assert MAIL == []
+    assert relay.send() == 0
 
 
-def test_date_argument_keeps_its_type(tq_inline: Inline) -> None:
+def test_date_argument_keeps_its_type(tq_inline: Inline, mailer: FakeMailer) -> None:
     remind.submit("a@example.org", date(2026, 12, 24))
-    assert MAIL == [("a@example.org", "Your order comes on 24 December.")]
+    assert mailer.sent == [("a@example.org", "Your order arrives on 24 December.")]
 
 
 def test_unserializable_argument_is_rejected(tq_inline: Inline) -> None:
@@ -39,5 +42,6 @@ def test_unserializable_argument_is_rejected(tq_inline: Inline) -> None:
         remind.submit(object(), date(2026, 12, 24))  # type: ignore[arg-type]
 
 
-def test_direct_call_needs_no_broker() -> None:
-    assert remind("a@example.org", date(2026, 1, 1)) == "a@example.org"
+def test_direct_call_needs_no_broker(mailer: FakeMailer) -> None:
+    asyncio.run(remind("a@example.org", date(2026, 1, 1), mailer))
+    assert mailer.sent == [("a@example.org", "Your order arrives on 01 January.")]
