@@ -1,7 +1,7 @@
 """Benchmarks tq against other systems in one run on one machine. Run it with ``make bench-peers``.
 
 Each system runs the same workload with the settings that suit it best. Requires redis-server, rabbitmq-server,
-a C compiler, PostgreSQL, Restate's server from npm, and the packages in requirements.txt.
+a C compiler, PostgreSQL, Restate's server from npm, and the packages in both requirements.txt files.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from itertools import chain
 
 from tests.tools.peers import calls, clusters, startup, tasks
 from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
+from tests.tools.peers.coroutines import measure as coroutines
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tq.bench import report
@@ -23,6 +24,7 @@ PARTS = {
     "loopback": (clusters.loopback_table, "clusters on loopback", ("rabbitmq-server",)),
     "zones": (clusters.zones_table, "clusters in zones", ("rabbitmq-server", "cc")),
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
+    "asyncio": (coroutines.table, "peers on asyncio", ("redis-server",)),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "calls": (calls.table, "calls", ()),
     "startup": (startup.table, "startup", ()),

@@ -148,12 +148,14 @@ def stop(worker: Process) -> None:
         worker.kill_group()
 
 
-def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process, pause_s: float = 0) -> float:
+def measure_start_latency(
+    submitter: subprocess.Popen[str], runs: Runs, worker: Process, pause_s: float = 0, request: str = ""
+) -> float:
     assert submitter.stdin is not None
     if pause_s:
         time.sleep(pause_s)
     started_s = time.perf_counter()
-    submitter.stdin.write("\n")
+    submitter.stdin.write(f"{request}\n")
     submitter.stdin.flush()
     runs.wait(1, worker)
     return (time.perf_counter() - started_s) * 1000
@@ -170,6 +172,10 @@ def redis(sandbox: Sandbox) -> str:
             raise ProcessFailed(f"redis-server did not start\n{server.tail()}")
         pause_while_alive(server)
     return f"redis://127.0.0.1:{port}/0"
+
+
+def redis_version() -> str:
+    return output("redis-server", "--version").split()[2].removeprefix("v=")
 
 
 def output(*argv: str) -> str:
@@ -193,7 +199,6 @@ def table(only: str, round_count: int) -> Iterator[str]:
     yield from rounds.format_medians(results, COLUMNS)
     yield ""
     yield from rounds.format_ratios(results, pairs, RATIO_HEADINGS)
-    redis_version = output("redis-server", "--version").split()[2].removeprefix("v=")
     versions = [f"{name} {version(name)}" for name in ("tq", *sorted(packages))]
     yield ""
-    yield " · ".join([f"{round_count} rounds", *versions, f"Redis {redis_version}", f"RabbitMQ {rabbitmq.version()}"])
+    yield " · ".join([f"{round_count} rounds", *versions, f"Redis {redis_version()}", f"RabbitMQ {rabbitmq.version()}"])
