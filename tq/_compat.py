@@ -125,7 +125,10 @@ def warn_renamed(old: str, new: str, *, depth: int = 1) -> None:
 
 
 def renamed_attribute(old: str, new: str) -> Any:
-    """Return a property for the attribute or method ``old``, which warns and forwards to ``new``."""
+    """Return a property for the attribute or method ``old``, which warns and forwards to ``new``.
+
+    Assign it under ``if not TYPE_CHECKING``, so that editors do not offer the old name.
+    """
 
     def read(self: object) -> Any:
         warn_renamed(old, new)

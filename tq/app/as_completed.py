@@ -42,7 +42,7 @@ from tq.model import step_record
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds, as_optional_seconds
-from tq.worker.context import CURRENT, Context, waiting_for_tasks
+from tq.worker.context import CURRENT, AttemptContext, waiting_for_tasks
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.suspension import ActiveWait
 
@@ -184,7 +184,7 @@ class Completed(Generic[T]):
                 return "read" in (yield from client_call(self._app, Client.who_am_i)).permissions
         return True
 
-    def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
+    def _next_durable(self, context: AttemptContext) -> Effects[TaskHandle[T] | None]:
         """Return the next finished task's handle inside a durable task, or None if no task is left.
 
         Each returned handle is recorded in the step history, so that a replay yields the same order. The end of the

@@ -17,7 +17,7 @@ from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse, check_limit_key
 from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.outcomes import LimitsMissing
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 _DEFAULTS: Final = {
     "queue": DEFAULT_QUEUE,
@@ -68,7 +68,7 @@ def mark_resets(declared: Mapping[str, Any], options: Mapping[str, Any], fields:
 
 def require_limits(
     declared: CallLimits | None,
-    context: Context,
+    context: AttemptContext,
     args: list[Any],
     kwargs: dict[str, Any],
     keys: Iterable[LimitUse] = (),
@@ -100,7 +100,7 @@ def compute_keys(
     return [LimitUse(KEY_MARK + name, check_limit_key(name, key)) for name, key in keys.items() if key is not None]
 
 
-def note_child(context: Context, child_limits: CallLimits | None, fields: Mapping[str, Any]) -> None:
+def note_child(context: AttemptContext, child_limits: CallLimits | None, fields: Mapping[str, Any]) -> None:
     """Note whether the running task holds a concurrency slot that a task that it submits also needs."""
     key, _concurrency = context._concurrency_key or ("", 0)
     if (key, context.queue) == (fields.get("concurrency_key"), fields.get("queue", DEFAULT_QUEUE)):

@@ -71,7 +71,6 @@ __all__ = [
     "MaxRetriesExceededError",
     "NotHere",
     "Request",
-    "Shaped",
     "Signature",
     "chain",
     "chord",
@@ -217,7 +216,8 @@ class Celery(CeleryEmulation, CopiedByReference):
         """Whether ``use`` has replaced the app's client with another, such as that of an in-memory broker in a test."""
         return self.tq.has_client_override
 
-    has_stand_in = renamed_attribute("has_stand_in", "has_client_override")
+    if not TYPE_CHECKING:
+        has_stand_in = renamed_attribute("has_stand_in", "has_client_override")
 
     # ---- Celery's interface --------------------------------------------------------------------------
 
@@ -486,4 +486,6 @@ class Request(CeleryEmulation):
         }
 
 
-Shaped = CeleryEmulation  # Releases up to 0.3.0 exposed this name.
+if not TYPE_CHECKING:  # Releases up to 0.3.0 exposed this name.
+    Shaped = CeleryEmulation
+    __all__ += ["Shaped"]

@@ -289,6 +289,7 @@ class StateMachine:
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
+        # Keyword arguments here and for the result would slow down an entry with one command by 5 to 8%.
         ctx = ApplyContext(
             self._txn,
             format_,

@@ -42,7 +42,7 @@ from tq.statemachine.views import queries
 from tq.testing.connection import ConnectFailed, SimulatedConnection
 from tq.testing.sync_handlers import EndlessHandler, SyncHandlers
 from tq.testing.thread_scheduler import ThreadScheduler
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 
 MONOTONIC_START_MS: Final = 1_000  # The same as each node's clock.
 ELECTION_MS: Final = limits.RAFT_ELECTION_MS_DEFAULT
@@ -145,7 +145,7 @@ class SimRuntime(SimCluster):
         self.actors: list[Actor] = []
         self.loops: dict[str, Loop] = {}
         # The contexts of this simulation's task attempts, by which ``is_in_handler`` recognizes their code.
-        self.contexts: set[Context | None] = set()
+        self.contexts: set[AttemptContext | None] = set()
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.

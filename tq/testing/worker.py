@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import attrs
 
@@ -92,7 +92,8 @@ class Worker:
     """
 
     # The parameter names are part of the released interface.
-    notes = renamed_attribute("notes", "log_events")
+    if not TYPE_CHECKING:
+        notes = renamed_attribute("notes", "log_events")
 
     def __init__(
         self,

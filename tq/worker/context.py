@@ -3,6 +3,9 @@
 ``current()`` reads a context variable that is set separately for each attempt (see ``tq.worker.executors.invoke``). It
 therefore works in every executor, in the trio and asyncio tasks that a handler starts, and in functions run through
 ``to_thread`` of trio, asyncio or anyio. A plain ``threading.Thread`` starts with an empty context.
+
+Type checkers and editors see only the documented members of ``Context``, because they get a narrower base class. tq's
+own code therefore uses ``AttemptContext``, which is the same class at run time and has the internal members too.
 """
 
 from __future__ import annotations
@@ -16,42 +19,28 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
-from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
+from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
-from tq.verdicts import Stopped
 from tq.worker import durable
 from tq.worker.attempts import checkpoints, state
+from tq.worker.attempts.context_internals import ContextInternals
 from tq.worker.attempts.inputs import Inputs, Parent
-from tq.worker.attempts.old_names import Channel, OldContextNames
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
-from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
+from tq.worker.attempts.state import AttemptState
 from tq.worker.durable.branches import CURRENT_CONTEXT, CURRENT_STEP
-from tq.worker.durable.writer import cluster_too_old
 from tq.worker.handlers import PermanenceCheck
 from tq.worker.process_state import forks
 
 if TYPE_CHECKING:
-    import tq.worker.durable.step_log  # noqa: F401 - `durable` loads it on first use
+    from tq.worker.attempts.info import AttemptInfo as _Base
+else:
+    from tq.worker.attempts.context_internals import ContextInternals as _Base
 
-__all__ = [
-    "CURRENT",
-    "Aside",
-    "Channel",
-    "Context",
-    "Teller",
-    "current",
-    "is_last",
-    "is_last_attempt",
-    "is_worker",
-    "running_as_worker",
-    "waiting",
-    "waiting_for_tasks",
-    "working",
-]
+__all__ = ["CURRENT", "Context", "current", "is_last_attempt", "is_worker", "running_as_worker", "waiting_for_tasks"]
 
 
-class Context(AttemptState, OldContextNames):
+class Context(_Base):
     """Information about the running task and its current attempt, with methods for progress and checkpoints.
 
     Get it with ``current()``. Middleware and low-level handlers receive it as an argument. The worker sets
@@ -79,17 +68,7 @@ class Context(AttemptState, OldContextNames):
         checkpoint_data: The data that this or an earlier attempt last saved with ``checkpoint``, or None.
     """
 
-    __slots__ = (
-        "_has_rejected_history",
-        "_rejects_history",
-        "content_type",
-        "deadline",
-        "headers",
-        "max_attempts",
-        "queue",
-        "step_log",
-        "stream_publisher",
-    )
+    __slots__ = ()
 
     def __init__(
         self,
@@ -115,20 +94,19 @@ class Context(AttemptState, OldContextNames):
         ``gives_up`` is the handler's predicate for permanent errors, and ``remembered`` is the step history of earlier
         attempts. Without a ``channel``, as in a unit test, progress is discarded and checkpoints stay in memory.
         """
+        context: Any = self  # This is an `AttemptContext`, but a call of `cast` would slow down every task.
         AttemptState.__init__(
-            self, id_bytes, type, attempt, crashes, fence, order_key, checkpoint_data, channel, inputs, gives_up
+            context, id_bytes, type, attempt, crashes, fence, order_key, checkpoint_data, channel, inputs, gives_up
         )
         self.queue = queue
         self.deadline = deadline
         self.headers = headers
         self.content_type = content_type
         self.max_attempts = max_attempts
-        # The app's publisher of partial results. Without one, they are discarded.
-        self.stream_publisher: StreamPublisher | None = None
-        self.step_log: durable.step_log.StepLog | None = None  # The step history, or None while the task has none.
-        self._rejects_history = self._has_rejected_history = False  # See `tq/app/durable/plain_history.py`.
+        context.stream_publisher = context.step_log = None
+        context._rejects_history = context._has_rejected_history = False
         if remembered is not None:
-            self.step_log = durable.step_log.StepLog(self, remembered)
+            context.step_log = durable.step_log.StepLog(context, remembered)
 
     def __repr__(self) -> str:
         return f"<Context {self.type} {self.id} attempt {self.attempt} fence {self.fence}>"
@@ -146,15 +124,6 @@ class Context(AttemptState, OldContextNames):
     def item_ids(self) -> list[str]:
         """In a batch task, the task ID of each item, in the order of the function's list. Otherwise only ``id``."""
         return [self.id]
-
-    @property
-    def id_seed(self) -> bytes:
-        """The seed from which the IDs of steps and child tasks are derived.
-
-        A task that continues as new restarts under the same task ID. The seed therefore includes the number of its run
-        (``RUN_HEADER``), so that each run gets different IDs.
-        """
-        return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
 
     @property
     def step_id(self) -> str:
@@ -176,7 +145,8 @@ class Context(AttemptState, OldContextNames):
 
         Check it to avoid writing the same log lines again on every replay.
         """
-        return self.step_log is not None and self.step_log.is_rerun
+        step_log = cast("AttemptContext", self).step_log
+        return step_log is not None and step_log.is_rerun
 
     def will_retry(self, error: BaseException) -> bool:
         """Return whether the task will run again if this attempt ends with the given exception.
@@ -187,15 +157,16 @@ class Context(AttemptState, OldContextNames):
         Args:
             error: The exception that the task raised.
         """
-        kind, body = outcome_of_error(error, self.give_up_on)
+        context = cast("AttemptContext", self)
+        kind, body = outcome_of_error(error, context.give_up_on)
         # A task that is being suspended or paused runs again later, whatever it raises.
-        if self.step_log is not None and self.step_log.is_stopping:
+        if context.step_log is not None and context.step_log.is_stopping:
             return True
-        if self.side_state.is_returned:
+        if context.side_state.is_returned:
             return True
         # If the error comes from an awaited task that failed, a retry would only raise it again.
-        is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
-        return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_inherited or is_last_attempt(self))
+        is_inherited = context.step_log is not None and context.step_log.waits.is_from_waits(error)
+        return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_inherited or is_last_attempt(context))
 
     @property
     def parents(self) -> tuple[Parent, ...]:
@@ -204,7 +175,8 @@ class Context(AttemptState, OldContextNames):
         For example, a task that runs through ``on_failure`` can read the failed task's error here. A parent is listed
         even if this task also receives its result as an argument.
         """
-        return () if self.inputs is None else self.inputs.parents()
+        inputs = cast("AttemptContext", self).inputs
+        return () if inputs is None else inputs.parents()
 
     @property
     def group(self) -> OwnGroup:
@@ -214,7 +186,7 @@ class Context(AttemptState, OldContextNames):
         has been closed, when other callers can no longer add tasks.
         """
         # The task ID and the fencing token identify this attempt to the broker.
-        return OwnGroup((self.id_bytes, self.fence))
+        return OwnGroup((cast("AttemptContext", self).id_bytes, self.fence))
 
     def progress(self, done: float, total: float | None = None, note: str | None = None) -> None:
         """Report the task's progress, which ``tq status`` and ``TaskInfo.progress`` show while the task is running.
@@ -231,14 +203,15 @@ class Context(AttemptState, OldContextNames):
         Raises:
             InvalidRequest: ``done`` or ``total`` is not a number from 0 to ``2**53``.
         """
-        self.side_state.progress = (
+        context = cast("AttemptContext", self)
+        context.side_state.progress = (
             _validate_progress_number("done", done),
             None if total is None else _validate_progress_number("total", total),
             None if note is None else replace_surrogates(str(note)[: limits.PROGRESS_NOTE_CHARS_MAX]),
         )
         # The channel leads to the worker. A process that the handler has forked must not use it.
-        if self.channel is not None and not forks.is_forked():
-            self.channel.report_progress(self)
+        if context.channel is not None and not forks.is_forked():
+            context.channel.report_progress(context)
 
     def stream(self, part: Any) -> None:
         """Send a partial result, such as a language model's next token, to callers of ``TaskHandle.stream``.
@@ -253,9 +226,10 @@ class Context(AttemptState, OldContextNames):
             InvalidRequest: The value cannot be serialized.
             PayloadTooLarge: The serialized value exceeds 4 MiB.
         """
+        context = cast("AttemptContext", self)
         # A process that the handler has forked must not use the worker's connection.
-        if self.stream_publisher is not None and not forks.is_forked():
-            self.stream_publisher.publish(self, part)
+        if context.stream_publisher is not None and not forks.is_forked():
+            context.stream_publisher.publish(context, part)
 
     def checkpoint(self, data: bytes | None) -> None:
         """Save data from which a later attempt can resume, and block until the cluster has stored it.
@@ -280,7 +254,7 @@ class Context(AttemptState, OldContextNames):
                 ctx.checkpoint(str(page + 1).encode())
             ```
         """
-        checkpoints.save_checkpoint(self, data)
+        checkpoints.save_checkpoint(cast("AttemptContext", self), data)
 
     def acheckpoint(self, data: bytes | None) -> Awaitable[None]:
         """Save data from which a later attempt can resume, and wait until the cluster has stored it.
@@ -291,34 +265,29 @@ class Context(AttemptState, OldContextNames):
         Args:
             data: Up to 64 KiB of bytes, or None to delete the checkpoint.
         """
-        return checkpoints.asave_checkpoint(self, data)
+        return checkpoints.asave_checkpoint(cast("AttemptContext", self), data)
 
-    def ensure_step_log(self) -> durable.step_log.StepLog:
-        """Return the task's step history, creating it on first use.
 
-        If some brokers are too old to store a step history, this raises a ``Snooze`` exception. That postpones the
-        task, so that it can run after the brokers have been upgraded.
-        """
-        if self.step_log is not None:
-            return self.step_log
-        if self._rejects_history:
-            self._has_rejected_history = True
-            raise Stopped  # `except Exception` must not mistake this for the step's own error.
-        with LAZY_INIT_LOCK:
-            if self.step_log is None:
-                if self.channel is not None and not self.channel.supports_steps:
-                    raise cluster_too_old()
-                self.step_log = durable.step_log.StepLog(self, None)
-            return self.step_log
+if TYPE_CHECKING:
+
+    class AttemptContext(Context, ContextInternals):
+        """A ``Context`` with its internal members."""
+
+        __slots__ = ()
+
+        stream_publisher: StreamPublisher | None
+
+else:
+    AttemptContext = Context
 
 
 class StreamPublisher(Protocol):
     """Publishes the partial results of ``Context.stream``."""
 
-    def publish(self, context: Context, part: Any) -> None: ...
+    def publish(self, context: AttemptContext, part: Any) -> None: ...
 
 
-def is_last_attempt(context: Context) -> bool:
+def is_last_attempt(context: AttemptContext) -> bool:
     """Return whether a failure of this attempt would use up the task's ``max_attempts``.
 
     A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
@@ -341,7 +310,7 @@ def _validate_progress_number(field: str, value: Any) -> float:
     return value  # type: ignore[no-any-return]
 
 
-CURRENT: Final[ContextVar[Context]] = CURRENT_CONTEXT
+CURRENT: Final[ContextVar[AttemptContext]] = CURRENT_CONTEXT
 """The context of the running attempt. Only the executors set it, around each handler."""
 
 
@@ -419,24 +388,25 @@ def current() -> Context:
     return context
 
 
-# The names below were exposed by releases up to 0.3.0. See also ``tq.worker.attempts.old_names``.
-Aside = state.SideState
-is_last = is_last_attempt
+if not TYPE_CHECKING:  # Releases up to 0.3.0 exposed these names. See also `tq.worker.attempts.old_names`.
+    from tq.worker.attempts.old_names import Channel
 
+    __all__ += ["Aside", "Channel", "Teller", "is_last", "waiting", "working"]
 
-class Teller(Protocol):
-    """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
+    Aside = state.SideState
+    is_last = is_last_attempt
 
-    def tell(self, context: Context, part: Any) -> None:
-        """Stream a partial result of the running task. This is the old name of ``publish``."""
-        cast("StreamPublisher", self).publish(context, part)
+    class Teller(Protocol):
+        """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
 
+        def tell(self, context: Context, part: Any) -> None:
+            """Stream a partial result of the running task. This is the old name of ``publish``."""
+            self.publish(context, part)
 
-def waiting(endless_for: bytes | None = None) -> AbstractContextManager[None]:
-    """Call ``waiting_for_tasks`` by its old name."""
-    return waiting_for_tasks(endless_for)
+    def waiting(endless_for: bytes | None = None) -> AbstractContextManager[None]:
+        """Call ``waiting_for_tasks`` by its old name."""
+        return waiting_for_tasks(endless_for)
 
-
-def working(is_meant: Callable[[], bool] = lambda: True) -> AbstractContextManager[None]:
-    """Call ``running_as_worker`` by its old name."""
-    return running_as_worker(is_meant)
+    def working(is_meant: Callable[[], bool] = lambda: True) -> AbstractContextManager[None]:
+        """Call ``running_as_worker`` by its old name."""
+        return running_as_worker(is_meant)

@@ -13,7 +13,7 @@ from tq.runtime.capability import Capability
 from tq.system import RealClock
 from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.outcomes import MISMATCHED
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.writer import NeedsUpgrade
 from tq.worker.logger import get_log
 
@@ -56,7 +56,7 @@ def current_task_fields() -> dict[str, str]:
     return {} if context is None else _task_fields(context)
 
 
-def _task_fields(context: Context) -> dict[str, str]:
+def _task_fields(context: AttemptContext) -> dict[str, str]:
     return {"id": context.id, "type": context.type}
 
 
@@ -96,7 +96,7 @@ def admit_and_capture(fields: Mapping[str, Any]) -> bool:
     return is_admitted
 
 
-def _get_capture(context: Context) -> LogCapture:
+def _get_capture(context: AttemptContext) -> LogCapture:
     """Return the attempt's log capture, creating it on first use."""
     capture = context.log_capture
     if capture is None:
@@ -104,7 +104,7 @@ def _get_capture(context: Context) -> LogCapture:
     return capture
 
 
-def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome:
+def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return a finished attempt's outcome, with its most recent log lines attached to the error if it failed."""
     # Log any text that the task printed without a final newline.
     log_setup.flush_printed()
@@ -120,12 +120,12 @@ def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome
     return outcome
 
 
-def warn_needs_upgrade(context: Context, error: NeedsUpgrade) -> None:
+def warn_needs_upgrade(context: AttemptContext, error: NeedsUpgrade) -> None:
     """Warn that a task was postponed because it needs a newer version of tq. ``error`` tells what to upgrade."""
     get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(error))
 
 
-def warn_unused_steps(context: Context) -> None:
+def warn_unused_steps(context: AttemptContext) -> None:
     """Warn if a task completed without using some of its stored step results. Those steps may have run more than once.
 
     A task that returns a workflow gets one more run after that workflow has ended. That run does not call the task
@@ -141,7 +141,7 @@ def warn_unused_steps(context: Context) -> None:
         )
 
 
-def warn_self_duplicate(context: Context) -> None:
+def warn_self_duplicate(context: AttemptContext) -> None:
     """Warn that a task submitted a task with its own deduplication key, so the broker created no new task."""
     get_log().warning(
         "submission was dropped as a duplicate of the task that made it",
@@ -150,7 +150,7 @@ def warn_self_duplicate(context: Context) -> None:
     )
 
 
-def warn_invalid_signal(context: Context, name: str, error: str) -> None:
+def warn_invalid_signal(context: AttemptContext, name: str, error: str) -> None:
     get_log().warning(
         "signal was discarded because its value cannot be decoded",
         **_task_fields(context),
@@ -160,7 +160,7 @@ def warn_invalid_signal(context: Context, name: str, error: str) -> None:
     )
 
 
-def warn_ambiguous_calls(context: Context, name: str) -> None:
+def warn_ambiguous_calls(context: AttemptContext, name: str) -> None:
     get_log().warning(
         "concurrent step calls could swap results on replay",
         **_task_fields(context),
@@ -180,7 +180,7 @@ def warn_missing_capability(capability: Capability, reason: str) -> None:
     )
 
 
-def report_dropped_lines(context: Context, count: int = 0) -> None:
+def report_dropped_lines(context: AttemptContext, count: int = 0) -> None:
     """Log how many of a task's log lines were dropped because it exceeded the log rate limit, if any were.
 
     If the task's child process has died, pass the number of lines that the child dropped as ``count``.

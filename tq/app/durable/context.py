@@ -13,7 +13,7 @@ from tq.client.validation import to_ms
 from tq.errors import InvalidState
 from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
 from tq.util.seconds import Seconds
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def context_outside_step() -> Context | None:
+def context_outside_step() -> AttemptContext | None:
     """Return the running task's context, or None outside a task or inside a step.
 
     A step reruns entirely or not at all, so nothing inside a step is recorded separately.
@@ -53,7 +53,7 @@ def may_be_replayed() -> bool:
     return context is not None and context.step_log is not None
 
 
-def context_for_wait(action: str) -> Context | None:
+def context_for_wait(action: str) -> AttemptContext | None:
     """Return the context in which to record a wait, or None if no worker is running this code.
 
     Only a context that a worker created has a ``channel``. Raises ``InvalidState`` inside a step. ``action`` names the

@@ -20,7 +20,7 @@ from tq.model.handover_record import IDS_MAX
 from tq.util.event_loop import current_loop_task
 from tq.worker import durable
 from tq.worker.attempts.outcomes import Continuation
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP, is_cancellation
 from tq.worker.durable.continuation import ContinueAsNew, request_continuation
 
@@ -60,7 +60,7 @@ def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[
     raise ContinueAsNew(continuation)
 
 
-def find_other_error(error: BaseException, context: Context) -> BaseException | None:
+def find_other_error(error: BaseException, context: AttemptContext) -> BaseException | None:
     """Return what remains of the exception that ended the task function without the effects of ``continue_as_new``.
 
     Any other error in an exception group fails the attempt. Continuing would discard the step history, and with it

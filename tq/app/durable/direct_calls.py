@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from tq.app.definition import Definition
 from tq.app.durable.context import context_outside_step, unrecorded
 from tq.util.warn_once import OnceLogger
-from tq.worker.context import Context, current
+from tq.worker.context import AttemptContext, current
 from tq.worker.durable.branches import STARTED_OPERATIONS
 
 _REPEATED_CALLS: Final = OnceLogger()
@@ -33,18 +33,18 @@ def call_watched(definition: Definition, args: tuple[Any, ...], kwargs: dict[str
     """Call the task's function, and warn if it starts no durable operation."""
     function = partial(definition.function, *args, **kwargs)
     if definition.is_async:
-        return _await_watched(current(), definition.name, function)
-    with _watching(current(), definition.name):
+        return _await_watched(cast("AttemptContext", current()), definition.name, function)
+    with _watching(cast("AttemptContext", current()), definition.name):
         return function()
 
 
-async def _await_watched(caller: Context, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+async def _await_watched(caller: AttemptContext, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     with _watching(caller, name):
         return await function()
 
 
 @contextmanager
-def _watching(caller: Context, name: str) -> Iterator[None]:
+def _watching(caller: AttemptContext, name: str) -> Iterator[None]:
     operations: list[str] = []
     token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), operations))
     try:

@@ -14,10 +14,10 @@ from tq.app.durable.submit_outcomes import pack_duplicates
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.worker.attempts.state import EarlySubmission
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
-def note_submission(context: Context, submission: EarlySubmission) -> None:
+def note_submission(context: AttemptContext, submission: EarlySubmission) -> None:
     """Remember in memory that the running task, which has no step history yet, has submitted tasks.
 
     If the task later calls a step, the submission is added to its history, so that a replay does not repeat it. Another
@@ -30,7 +30,7 @@ def note_submission(context: Context, submission: EarlySubmission) -> None:
         record_early_submissions(context)
 
 
-def record_early_submissions(context: Context) -> None:
+def record_early_submissions(context: AttemptContext) -> None:
     """Add the submissions that the task made before its first step to its step history, so that a replay skips them.
 
     Equal submissions are numbered, so that each gets a key of its own.

@@ -9,20 +9,20 @@ from typing import Any, TypeVar
 
 from tq.app.effects import Effect
 from tq.client.parent_task import FIND_ORIGIN, PARENT_TASK
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 T = TypeVar("T")
 V = TypeVar("V")
 
 
-def as_parent(context: Context | None, effect: Effect[T]) -> Effect[T]:
+def as_parent(context: AttemptContext | None, effect: Effect[T]) -> Effect[T]:
     """Return an effect whose submissions name the task as their parent, if the task has a step history."""
     if context is None or context.step_log is None:
         return effect
     return _with_variable(PARENT_TASK, context.id_bytes, effect)
 
 
-def retrying_children(context: Context, effect: Effect[T]) -> Effect[T]:
+def retrying_children(context: AttemptContext, effect: Effect[T]) -> Effect[T]:
     """Return an effect that may retry the task's own children with a worker's API key."""
 
     def find_origin(id: bytes) -> list[Any] | None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from tq.verdicts import Fatal
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
 class NotDurable(Fatal):
     """A task that is not an ``@app.durable_task`` would have begun a step history."""
 
 
-def end_rejection(context: Context) -> None:
+def end_rejection(context: AttemptContext) -> None:
     """Raise ``NotDurable`` if the function has tried to begin a history, even if it has caught the interrupt."""
     context._rejects_history = False
     if context._has_rejected_history:

@@ -38,7 +38,7 @@ from tq.errors import NotInHandler, Unsupported, WaitTimeout
 from tq.model import signal_record
 from tq.model.task_spec import JSON
 from tq.util.seconds import Seconds
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL
 from tq.worker.durable.continuation import must_hold_signal
 from tq.worker.durable.history import Entry
@@ -70,7 +70,7 @@ def receive(signal: SignalInterface, timeout: Seconds | None) -> Effects[Any]:
     return (yield from SignalSource(signal, context).receive(timeout_ms))
 
 
-def contend(signal: SignalInterface, context: Context) -> Contender:
+def contend(signal: SignalInterface, context: AttemptContext) -> Contender:
     """Prepare a signal for ``first()``, which waits for whichever of several tasks and signals is ready first.
 
     The returned candidate watches the mailbox without consuming anything. Only if the signal wins does ``first()`` call
@@ -123,7 +123,7 @@ def _encode_receipt(key: bytes, name: str, signal: SignalInterface, unread: Unre
 class SignalSource:
     """Looks in the running task's mailbox for signals with one name, on behalf of one ``receive()`` or ``first()``."""
 
-    def __init__(self, signal: SignalInterface, context: Context) -> None:
+    def __init__(self, signal: SignalInterface, context: AttemptContext) -> None:
         self.app = signal.app
         self.signal_name = signal.name
         self.name = _NAME_PREFIX + signal.name  # The name and key of the call's step record.

@@ -13,7 +13,7 @@ from tq.errors import InvalidRequest, InvalidState
 from tq.model.value_record import ValueWrite
 from tq.worker.attempts.state import LAZY_INIT_LOCK
 from tq.worker.attempts.value_outbox import too_many_values
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP
 from tq.worker.durable.retry_check import CHECK
 from tq.worker.durable.step_log import StepLog
@@ -22,7 +22,7 @@ from tq.worker.durable.writer import values_need_upgrade
 from tq.worker.process_state import forks
 
 
-def set_value(context: Context, name: str, value: Any, hint: Any, content_type: str, data: bytes) -> None:
+def set_value(context: AttemptContext, name: str, value: Any, hint: Any, content_type: str, data: bytes) -> None:
     """Publish ``value``, which the task's codec has encoded as ``data``, unless the call is being replayed."""
     channel, step_log = context.channel, context.step_log
     assert channel is not None
@@ -45,7 +45,7 @@ def set_value(context: Context, name: str, value: Any, hint: Any, content_type: 
     channel.set_value(context, ValueWrite(next(write_numbers), name, content_type, data))
 
 
-def _count_name(context: Context, name: str) -> None:
+def _count_name(context: AttemptContext, name: str) -> None:
     """Raise at the call if the attempt has too many names. Only the broker knows those of earlier attempts."""
     with LAZY_INIT_LOCK:
         state = context.side_state

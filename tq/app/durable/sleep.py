@@ -20,7 +20,7 @@ from tq.model.step_record import Kind, StepRecord
 from tq.runtime.frames import caller_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
 def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
@@ -58,7 +58,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         if current_loop_library():
             return async_sleep(seconds)
         # A placeholder context is never cancelled, so this simply blocks for the duration.
-        Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
+        AttemptContext(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
         return _CompletedAwaitable()
     if current_loop_library():
         return require_await("sleep", caller_frame(), arun_effects(_sleep_durably(context, for_ms, until_ms)))
@@ -66,7 +66,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
     return _CompletedAwaitable()
 
 
-def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> Effects[None]:
+def _sleep_durably(context: AttemptContext, for_ms: int | None, until_ms: int | None) -> Effects[None]:
     """Sleep inside a task, unless the step history shows that this sleep has already ended.
 
     The sleep lasts ``for_ms``, or until the time ``until_ms``. Its record is normally found by its duration and by the

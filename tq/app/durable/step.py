@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq.app.call_limits import CallLimits
 from tq.app.django.connections import close_broken_connections, find_django_connections
@@ -33,7 +33,7 @@ from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds
 from tq.worker.attempts.charges import charges_of
-from tq.worker.context import CURRENT, Context, current, is_worker
+from tq.worker.context import CURRENT, AttemptContext, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
 from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
@@ -102,7 +102,7 @@ class _BaseStep(Generic[P, R]):
             return self
         return type(self)(self.function.__get__(instance, owner), self.key, self.undo, **self._options)
 
-    def _recording_context(self) -> Context | None:
+    def _recording_context(self) -> AttemptContext | None:
         """Return the context of the task whose step history records this call, or None for an ordinary function call.
 
         A call is ordinary, and is not recorded, inside another step or in a program that is not a worker.
@@ -213,7 +213,7 @@ class _BaseStep(Generic[P, R]):
             InvalidState: The step has no ``undo``, or the current task is not a compensation.
             NotInHandler: No task is running in this context.
         """
-        context = current()
+        context = cast("AttemptContext", current())
         if self.undo is None or not is_undo(context):
             raise InvalidState(
                 f"cannot call `result()` on step {self.identity.name} here: it is available only inside the step's "
@@ -463,7 +463,10 @@ def standalone_context(name: str) -> Iterator[None]:
         return
     # One random ID serves as both the placeholder task's ID and ``current().step_id``.
     id = RealRandom().bytes(16)
-    context_token, step_token = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id)
+    context_token, step_token = (
+        CURRENT.set(AttemptContext(id, name, "", 1, 0, 0, None, {})),
+        CURRENT_STEP.set(lambda: id),
+    )
     try:
         yield
     finally:

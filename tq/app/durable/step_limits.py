@@ -29,7 +29,7 @@ from tq.verdicts import Stopped
 from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of, describe_snooze_cause
 from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import Acquired, LimitResponse, Settled
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.durable.continuation import check_wait
 from tq.worker.durable.late_calls import check_not_dropped
 from tq.worker.durable.limit_lines import Place
@@ -52,7 +52,7 @@ class Paused:
 class StepLimits:
     """The limits of one call of a step."""
 
-    def __init__(self, context: Context, name: str, limits: tuple[Limit, ...]) -> None:
+    def __init__(self, context: AttemptContext, name: str, limits: tuple[Limit, ...]) -> None:
         """Raise ``InvalidRequest`` if the limits conflict with those of the task or of an enclosing step."""
         self._context = context
         self._name = name

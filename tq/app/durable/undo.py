@@ -15,7 +15,7 @@ from tq.client.sync_client import Client
 from tq.errors import NotFound
 from tq.model.enums import RUN_AGAIN_HEADER, STEP_HEADER
 from tq.util.interrupt_safe import new_lock
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 CACHED_STEPS_MIN: Final = 20
 CACHED_BYTES_MAX: Final = 4 * limits.MIB  # Per task.
@@ -35,7 +35,7 @@ _cached_steps: Final[dict[bytes, _CachedSteps]] = {}  # By task ID, oldest first
 _lock: Final = new_lock()
 
 
-def is_undo(context: Context) -> bool:
+def is_undo(context: AttemptContext) -> bool:
     """Return whether the running task is the compensation of a step.
 
     Such a task has a header with the step's ID, and depends on the task that ran the step (``context.inputs``).
@@ -43,7 +43,7 @@ def is_undo(context: Context) -> bool:
     return context.inputs is not None and STEP_HEADER in context.headers
 
 
-def find_compensated_step(app: AppInterface, context: Context) -> Effects[list[StepInfo]]:
+def find_compensated_step(app: AppInterface, context: AttemptContext) -> Effects[list[StepInfo]]:
     """For a running compensation task, return a list with the step that it undoes, or an empty list if that has no
     result.
 
@@ -96,7 +96,7 @@ def _index_steps(app: AppInterface, task_id: bytes) -> Effects[tuple[dict[str, S
         cursor = page.cursor
 
 
-def _find_undo_ids(app: AppInterface, context: Context) -> Effects[set[str]]:
+def _find_undo_ids(app: AppInterface, context: AttemptContext) -> Effects[set[str]]:
     """Return the ID of the running compensation, and the IDs of the earlier compensations that it reruns.
 
     ``run_again`` gives a compensation a new ID, but the step's record still names the original one.

@@ -22,7 +22,7 @@ from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
 from tq.worker.attempts.input_pages import afetch_all_inputs, aiter_pages, fetch_all_inputs, iter_pages
 from tq.worker.attempts.inputs import INPUT_ID, INPUT_PARAMETER, INPUT_STATE, GroupAssembler, Inputs, Rows
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
@@ -39,7 +39,7 @@ class ParentResults:
         self._hints = hints
         self._is_async = is_async
 
-    def bind(self, context: Context) -> dict[str, Any]:
+    def bind(self, context: AttemptContext) -> dict[str, Any]:
         """Return the results of a task's parents as keyword arguments for its function, blocking to fetch them.
 
         A parameter that is declared as an iterable gets one that fetches a group's results page by page. Otherwise, all
@@ -56,7 +56,7 @@ class ParentResults:
         fetch_all_inputs(context)
         return self.bind_all(inputs)
 
-    async def abind(self, context: Context) -> dict[str, Any]:
+    async def abind(self, context: AttemptContext) -> dict[str, Any]:
         """Return the results of a task's parents as keyword arguments for its ``async def`` function.
 
         A parameter that is declared as an async iterable gets one that fetches a group's results page by page.
@@ -84,7 +84,7 @@ class ParentResults:
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
-    async def _aiter_items(self, context: Context, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
+    async def _aiter_items(self, context: AttemptContext, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
         """Yield the result of each member of a group, converted for the receiving parameter. Pages are fetched as
         needed.
 

@@ -42,7 +42,7 @@ from tq.model.notices import NOTICE_QUEUE
 from tq.protocol.outcomes import build_failure
 from tq.verdicts import Snooze, Stopped
 from tq.worker.attempts.failure import Failure
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import Observer
 from tq.worker.process_state import telemetry
@@ -111,7 +111,7 @@ class CeleryWorkerApp:
             self._clients[pid] = Client(self.brokers or None, name="celery", pins=self.pins, **self.access)
         return self._clients[pid]
 
-    def _handle_notice(self, payload: bytes, _context: Context) -> None:
+    def _handle_notice(self, payload: bytes, _context: AttemptContext) -> None:
         if ending := read_notice(self._client, payload):
             record_ending(self._celery, ending, get_node_name())
 
@@ -171,7 +171,7 @@ def get_node_name() -> str:
     return str(host_format(default_nodename(name if "@" in name else None)))
 
 
-def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: bytes, context: Context) -> None:
+def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: bytes, context: AttemptContext) -> None:
     """Run one Celery task in this process, and translate Celery's outcome for tq's worker.
 
     A failure is raised, so that tq stores it. ``Reject(requeue=True)`` becomes ``Snooze(0)``, which queues the task

@@ -15,7 +15,7 @@ from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fie
 from tq.model.enums import FAIL
 from tq.util.credential_headers import mask_headers
 from tq.worker.attempts.outcomes import Result, outcome_of_result
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.middleware import is_suspended
 
 WORKER_NAME_VARIABLE: Final = "TQ_DJANGO_WORKER"
@@ -25,7 +25,9 @@ WORKER_NAME_VARIABLE: Final = "TQ_DJANGO_WORKER"
 class Attempt:
     """A running attempt and its ``TaskResult``, whose ``refresh()`` fetches the details of earlier attempts."""
 
-    def __init__(self, task: Any, alias: str, context: Context, args: Iterable[Any], kwargs: dict[str, Any]) -> None:
+    def __init__(
+        self, task: Any, alias: str, context: AttemptContext, args: Iterable[Any], kwargs: dict[str, Any]
+    ) -> None:
         self.context = context
         # `context.attempt` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
@@ -85,7 +87,7 @@ class Attempt:
         set_frozen_fields(self.result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
 
 
-def claim_signal(context: Context) -> bool:
+def claim_signal(context: AttemptContext) -> bool:
     """Return True to only the first caller for an attempt, which is then responsible for ``task_finished``.
 
     The claim is kept among the attempt's observed errors, which a child process passes on to its worker. There is no

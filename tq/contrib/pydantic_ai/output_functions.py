@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pydantic_ai import ModelRetry, RunContext, ToolDefinition
 from pydantic_ai.exceptions import ToolRetryError
@@ -23,7 +23,7 @@ from tq.app.serialization.codecs import Codec
 from tq.contrib.pydantic_ai.runs import keep_previous_step, recording_context
 from tq.contrib.pydantic_ai.tools import MakeDurable
 from tq.errors import InvalidRequest
-from tq.worker.context import current
+from tq.worker.context import AttemptContext, current
 from tq.worker.durable.branches import STARTED_OPERATIONS
 from tq.worker.durable.flush import aflush
 
@@ -127,7 +127,7 @@ async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Cal
     those operations, so in that case no result is stored and the replay calls the function again.
     ``STARTED_OPERATIONS`` collects their names.
     """
-    call = StepCall(step.identity, current(), (), {})
+    call = StepCall(step.identity, cast("AttemptContext", current()), (), {})
     # A later step's key can depend on the previous step. Histories from tq 0.3.0 lack this step, so it must not count
     # as the previous one.
     with keep_previous_step():

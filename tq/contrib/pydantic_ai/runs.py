@@ -17,7 +17,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import BinaryContent, RunContext, UnexpectedModelBehavior
 
 from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY, STARTED_OPERATIONS
 from tq.worker.durable.rejected_result import reject_result
 
@@ -27,7 +27,7 @@ _VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})
 _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any, config=ConfigDict(ser_json_bytes="base64"))
 
 
-def task_context() -> Context | None:
+def task_context() -> AttemptContext | None:
     """Return the context of the running task, or None outside a task.
 
     A step function that is called directly, outside a worker, gets a placeholder context. The placeholder has no queue,
@@ -37,7 +37,7 @@ def task_context() -> Context | None:
     return context if context is not None and context.queue else None
 
 
-def recording_context() -> Context | None:
+def recording_context() -> AttemptContext | None:
     """Return the context of the task that would record a step here, or None outside a task and inside a step."""
     return task_context() if CURRENT_STEP.get() is None else None
 

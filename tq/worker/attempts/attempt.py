@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from tq.protocol.outcomes import AttemptOutcome
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.handlers import Handler
 
 REPORTED_STEPS_MAX: Final = 20  # Per attempt.
@@ -51,7 +51,7 @@ class RunningAttempt:
         "timeout_ms",
     )
 
-    def __init__(self, id: bytes, fence: int, payload: bytes, handler: Handler, context: Context) -> None:
+    def __init__(self, id: bytes, fence: int, payload: bytes, handler: Handler, context: AttemptContext) -> None:
         self.id = id
         self.fence = fence
         self.payload = payload
@@ -96,7 +96,7 @@ class RunningAttempt:
         return f"<RunningAttempt {self.handler.type} {self.context.id}>"
 
 
-def list_running_steps(context: Context) -> list[tuple[str, int]]:
+def list_running_steps(context: AttemptContext) -> list[tuple[str, int]]:
     """Return the name and monotonic start time of the oldest steps that an attempt in this process is running."""
     running = [] if context.step_log is None else list(context.step_log.running.values())
     return [(name, started_ms) for _key, name, started_ms in running[:REPORTED_STEPS_MAX]]

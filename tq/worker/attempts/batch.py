@@ -14,15 +14,15 @@ from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.outcomes import ITEMIZED
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
 class Item(NamedTuple):
     payload: bytes
-    context: Context
+    context: AttemptContext
 
 
-class BatchContext(Context):
+class BatchContext(AttemptContext):
     """The context of a batch. Its public attributes are those of the first item.
 
     Attributes:

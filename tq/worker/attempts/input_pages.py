@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator, Iterator
 from tq.errors import StaleFence
 from tq.worker.attempts.checkpoints import afetch_page, fetch_page
 from tq.worker.attempts.inputs import Page, Rows
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 
 
-def iter_pages(context: Context) -> Iterator[Rows]:
+def iter_pages(context: AttemptContext) -> Iterator[Rows]:
     """Yield all pages of dependency results, starting from the first. Fetched pages are not kept in memory."""
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
@@ -25,7 +25,7 @@ def iter_pages(context: Context) -> Iterator[Rows]:
         yield rows
 
 
-async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
+async def aiter_pages(context: AttemptContext) -> AsyncIterator[Rows]:
     """Yield all pages of dependency results without blocking the event loop. Fetched pages are not kept in memory."""
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
@@ -36,7 +36,7 @@ async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
         yield rows
 
 
-def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
+def _require_rows(page: Page, context: AttemptContext) -> tuple[Rows, bytes | None]:
     """Return the rows and the cursor of a fetched page of dependency results.
 
     The broker sends None instead of rows if the attempt that asked for them has ended. ``StaleFence`` is then raised.
@@ -50,14 +50,14 @@ def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
     return rows, cursor
 
 
-def fetch_all_inputs(context: Context) -> None:
+def fetch_all_inputs(context: AttemptContext) -> None:
     """Fetch the remaining dependency results. Called before the handler starts."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
         inputs.set_all_rows([row for rows in iter_pages(context) for row in rows])
 
 
-async def afetch_all_inputs(context: Context) -> None:
+async def afetch_all_inputs(context: AttemptContext) -> None:
     """Fetch the dependency results that did not arrive with the task, without blocking the event loop."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:

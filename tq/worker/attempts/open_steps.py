@@ -12,15 +12,15 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, ParamSpec, TypeVar
 
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_JOBS: Final[dict[Future[Any], tuple[Context, set[str]]]] = {}
+_JOBS: Final[dict[Future[Any], tuple[AttemptContext, set[str]]]] = {}
 """The unfinished jobs, with the attempt that submitted them and the steps that they keep open."""
-_ABANDONED: Final[dict[threading.Thread, tuple[Context, set[str]]]] = {}
+_ABANDONED: Final[dict[threading.Thread, tuple[AttemptContext, set[str]]]] = {}
 """The same for the threads of ``def`` steps with a ``timeout``, once nothing waits for them any more."""
 
 
@@ -44,17 +44,17 @@ def track_abandoned_thread(thread: threading.Thread) -> None:
         _ABANDONED[thread] = owner
 
 
-def has_threads(context: Context) -> bool:
+def has_threads(context: AttemptContext) -> bool:
     """Return whether an attempt has an unfinished job or an abandoned thread."""
     return any(owner is context for owner, _names in list(_JOBS.values())) or bool(_list_abandoned(context))
 
 
-def has_abandoned_step(context: Context) -> bool:
+def has_abandoned_step(context: AttemptContext) -> bool:
     """Return whether an abandoned thread of the attempt is running a step that has a compensation."""
     return any(_list_abandoned(context))
 
 
-def find_open_steps(context: Context) -> list[str]:
+def find_open_steps(context: AttemptContext) -> list[str]:
     """Return the sorted names of an attempt's open steps. Any thread may call this."""
     if context.step_log is None:
         return []
@@ -62,17 +62,17 @@ def find_open_steps(context: Context) -> list[str]:
     return sorted(running.union(*[names for owner, names in list(_JOBS.values()) if owner is context]))
 
 
-def _list_abandoned(context: Context) -> list[set[str]]:
+def _list_abandoned(context: AttemptContext) -> list[set[str]]:
     return [names for thread, (owner, names) in list(_ABANDONED.items()) if owner is context and thread.is_alive()]
 
 
-def _find_owner() -> tuple[Context, set[str]] | None:
+def _find_owner() -> tuple[AttemptContext, set[str]] | None:
     if (context := CURRENT.get(None)) is None:
         return None
     return context, set() if CURRENT_STEP.get() is None else _running_steps(context)
 
 
-def _running_steps(context: Context) -> set[str]:
+def _running_steps(context: AttemptContext) -> set[str]:
     return (
         set() if context.step_log is None else {call.name for call in list(context.step_log.running) if call.has_undo}
     )

@@ -66,7 +66,7 @@ from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import AttemptState, Channel
 from tq.worker.attempts.undo_holds import UndoHolds
 from tq.worker.attempts.value_channel import ValueChannel
-from tq.worker.context import Context, is_last_attempt
+from tq.worker.context import AttemptContext, is_last_attempt
 from tq.worker.durable.flush import stopping_outcome
 from tq.worker.handlers import Handlers
 from tq.worker.session.retransmit import RetransmitQueue
@@ -408,7 +408,7 @@ class AttemptTracker:
         ):  # Convert it from the cluster's clock to Unix seconds on this machine's clock.
             deadline = (grant.deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
         inputs = None if grant.inputs is None else Inputs(grant.inputs)
-        context = Context(
+        context = AttemptContext(
             spec.id,
             spec.type,
             spec.queue,

@@ -26,7 +26,7 @@ from tq.worker.durable.flush import await_until
 from tq.worker.durable.mistakes import warn_cut_off, warn_late_signal
 
 if TYPE_CHECKING:
-    from tq.worker.context import Context
+    from tq.worker.context import AttemptContext
 
 FINISH_MS_MAX: Final = 30_000  # How long branches may go on after the function has ended.
 FINISH_IDLE_MS: Final = 250  # How long a branch may await something that is not durable between two steps.
@@ -47,7 +47,7 @@ def current_branch_id() -> object:
     return current_loop_task() or threading.get_ident()
 
 
-def request_continuation(context: Context, continuation: Continuation, passed_ids: set[bytes]) -> None:
+def request_continuation(context: AttemptContext, continuation: Continuation, passed_ids: set[bytes]) -> None:
     """Note a call of ``continue_as_new``. The caller then raises ``ContinueAsNew``."""
     function_branch = context.function_branch
     if context.continue_request is not None:
@@ -88,7 +88,7 @@ def check_wait(context: AttemptState, *, awaits_signal: bool) -> None:
         raise ContinueAsNew(request.continuation)
 
 
-def must_hold_signal(context: Context, name: str) -> bool:
+def must_hold_signal(context: AttemptContext, name: str) -> bool:
     """Return whether the calling coroutine must not take a signal yet, because the run is about to end.
 
     The delay is limited, because the function's cleanup may be waiting for this very branch. A warning is logged when
@@ -112,7 +112,7 @@ def _is_unwinding() -> bool:
     return not isinstance(sys.exception(), Exception | None)
 
 
-def note_cancelled_wait(context: Context, name: str) -> None:
+def note_cancelled_wait(context: AttemptContext, name: str) -> None:
     """Note that the calling branch was cancelled in the durable wait ``name``.
 
     Cancelling an idle branch is the normal way to end it. A branch that is handling a signal loses that signal.
@@ -121,7 +121,7 @@ def note_cancelled_wait(context: Context, name: str) -> None:
         context.continue_request.cut_off_wait = name
 
 
-def end_function(context: Context, request: ContinueRequest) -> None:
+def end_function(context: AttemptContext, request: ContinueRequest) -> None:
     """Note that the function has ended, and warn if that cancelled a step or the handling of a signal."""
     request.has_function_ended = True
     for error in _list_pending_errors(context):
@@ -132,14 +132,14 @@ def end_function(context: Context, request: ContinueRequest) -> None:
         warn_cut_off(context, request.cut_off_wait)
 
 
-def _list_pending_errors(context: Context) -> list[PendingError]:
+def _list_pending_errors(context: AttemptContext) -> list[PendingError]:
     if context.step_log is None:
         return []
     with context.step_log.writer.lock:
         return list(context.step_log.errors.pending)
 
 
-async def finish_branches(context: Context) -> None:
+async def finish_branches(context: AttemptContext) -> None:
     """Wait until the asyncio branches that outlive the function have finished or are in a durable wait."""
     step_log = context.step_log
     if step_log is None or current_loop_library() != "asyncio":

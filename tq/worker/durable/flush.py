@@ -15,7 +15,7 @@ from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import afetch_page, create_loop_event, fetch_page
 from tq.worker.attempts.interruptible_wait import InterruptibleWait
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
-from tq.worker.context import Context, is_last_attempt, is_worker
+from tq.worker.context import AttemptContext, is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.mistakes import warn_replaced_step
 from tq.worker.durable.writer import Condition
@@ -98,7 +98,7 @@ async def aflush(step_log: StepLog) -> None:
         raise step_log.writer.failure
 
 
-def finish_run(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+def finish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """Close the step log after the function has finished, and return the attempt's final outcome.
 
     First waits for the steps that are still running, and for their records to be stored.
@@ -110,7 +110,7 @@ def finish_run(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> 
     return _final_outcome(step_log, outcome)
 
 
-async def afinish_run(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+async def afinish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome.
 
     First waits for the steps that are still running, and for their records to be stored.
@@ -149,7 +149,7 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     step_log.close()
 
 
-def _record_end(context: Context, step_log: StepLog, outcome: AttemptOutcome) -> None:
+def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> None:
     """Append the final records to the task's step history after the task function has ended.
 
     The history may hold steps from earlier attempts that the function did not call this time. One record lists them, so

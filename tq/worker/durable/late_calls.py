@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.worker.context import Context
+from tq.worker.context import AttemptContext
 from tq.worker.durable.mistakes import warn
 
 SKIPPED_NAMES_MAX: Final = 100
 
 
-def check_not_dropped(context: Context, name: str) -> None:
+def check_not_dropped(context: AttemptContext, name: str) -> None:
     """Warn if the step or wait ``name`` is reached after the task function has already returned.
 
     That happens in a coroutine or thread (a "branch") that the function started but did not wait for. Its remaining
@@ -24,7 +24,7 @@ def check_not_dropped(context: Context, name: str) -> None:
         warn(context, "task function returned before one of its branches, which was dropped", step=name, hint=hint)
 
 
-def check_not_skipped(context: Context, name: str) -> None:
+def check_not_skipped(context: AttemptContext, name: str) -> None:
     """Warn if an attempt that was told to stop calls the step or submission ``name``, as a ``finally`` block does.
 
     A task that is suspended, is paused or has lost its lease makes the call again when it resumes.

@@ -33,7 +33,7 @@ from tq.runtime.frames import argument_of, frames_from, module_of, thread_frame
 from tq.runtime.lock_waits import instruction_of
 from tq.runtime.running_task import scheduled_variables
 from tq.system import Clock
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.executors import invoke
 from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
@@ -58,7 +58,7 @@ class Turn(NamedTuple):
     """Identifies the trio or asyncio task that a loop is running."""
 
     outermost_coroutine: FrameType | None
-    context: Context | None
+    context: AttemptContext | None
 
 
 @attrs.define(eq=False)
@@ -236,11 +236,11 @@ def describe_blocker(thread_id: int) -> dict[str, str]:
     return {**user_code_location(thread_id), **task, "hint": HINT}
 
 
-def find_blocker(thread_id: int) -> Context | None:
+def find_blocker(thread_id: int) -> AttemptContext | None:
     """Return the context of the attempt whose code an event loop's thread is executing, or None if there is none."""
     for frame in frames_from(thread_frame(thread_id)):
         if isinstance(
-            context := argument_of(frame, invoke.ainvoke, "context"), Context
+            context := argument_of(frame, invoke.ainvoke, "context"), AttemptContext
         ):  # It runs every async handler.
             return context
         # A trio or asyncio task that the handler has started has no such frame, but has its context variables.

@@ -1,0 +1,53 @@
+"""The base class of ``Context`` at run time. ``tq.worker.context`` explains why type checkers do not see it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tq.model.enums import RUN_HEADER
+from tq.verdicts import Stopped
+from tq.worker import durable
+from tq.worker.attempts.old_names import OldContextNames
+from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
+from tq.worker.durable.writer import cluster_too_old
+
+if TYPE_CHECKING:
+    import tq.worker.durable.step_log  # noqa: F401 - `durable` loads it on first use
+
+
+class ContextInternals(AttemptState, OldContextNames):
+    """An attempt's state together with its step history."""
+
+    __slots__ = ("_has_rejected_history", "_rejects_history", "step_log", "stream_publisher")
+
+    step_log: durable.step_log.StepLog | None  # The step history, or None while the task has none.
+    stream_publisher: Any  # The app's `StreamPublisher`. Without one, partial results are discarded.
+    _rejects_history: bool  # See `tq/app/durable/plain_history.py`.
+    _has_rejected_history: bool
+
+    @property
+    def id_seed(self) -> bytes:
+        """The seed from which the IDs of steps and child tasks are derived.
+
+        A task that continues as new restarts under the same task ID. The seed therefore includes the number of its run
+        (``RUN_HEADER``), so that each run gets different IDs.
+        """
+        return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
+
+    def ensure_step_log(self) -> durable.step_log.StepLog:
+        """Return the task's step history, creating it on first use.
+
+        If some brokers are too old to store a step history, this raises a ``Snooze`` exception. That postpones the
+        task, so that it can run after the brokers have been upgraded.
+        """
+        if self.step_log is not None:
+            return self.step_log
+        if self._rejects_history:
+            self._has_rejected_history = True
+            raise Stopped  # `except Exception` must not mistake this for the step's own error.
+        with LAZY_INIT_LOCK:
+            if self.step_log is None:
+                if self.channel is not None and not self.channel.supports_steps:
+                    raise cluster_too_old()
+                self.step_log = durable.step_log.StepLog(self, None)
+            return self.step_log
