@@ -119,7 +119,8 @@ class ConnectionOptions:
         if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
             raise ConfigError(
                 f"the API key would be sent in plain text to {format_address(address)}, which is another machine. Use "
-                f"tqs://{format_address(address)} for TLS. On a trusted network, you can set insecure=True (--insecure) instead"
+                f"tqs://{format_address(address)} for TLS. On a trusted network, "
+                "you can set insecure=True (--insecure) instead"
             )
 
 

@@ -47,8 +47,11 @@ def test_unknown_option_suggests_the_closest_name() -> None:
 def test_later_options_override_earlier_ones() -> None:
     before = {"queue": "a", "timeout": 5, "headers": {"x": "1", "y": "1"}, "delay": 5}
     assert o.merge_options(before, {"timeout": None, "headers": {"y": "2"}}) == {
-        "queue": "a", "timeout": None, "headers": {"x": "1", "y": "2"}, "delay": 5,
-    }  # fmt: skip
+        "queue": "a",
+        "timeout": None,
+        "headers": {"x": "1", "y": "2"},
+        "delay": 5,
+    }
     assert o.merge_options(before, {"headers": None})["headers"] is None
     assert "delay" not in o.merge_options(before, {"not_before": 5.0})
     assert "not_before" not in o.merge_options({"not_before": 5.0}, {"delay": 1})

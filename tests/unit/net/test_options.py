@@ -95,8 +95,13 @@ def test_ca_file_implies_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize(
     ("brokers", "more"),
-    [("tq://a:1,tqs://b:2", {}), ("tqs://a:1", {"tls": False}), ("tq://a:1", {"tls": True}), ("a:1", {"tls": False, "ca_file": "x"})],
-)  # fmt: skip
+    [
+        ("tq://a:1,tqs://b:2", {}),
+        ("tqs://a:1", {"tls": False}),
+        ("tq://a:1", {"tls": True}),
+        ("a:1", {"tls": False, "ca_file": "x"}),
+    ],
+)
 def test_conflicting_options_are_rejected(brokers: str, more: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         ConnectionOptions(brokers, **more)
