@@ -136,7 +136,11 @@ MUTANTS = (
     ),
     _steps(
         "continue-as-new reuses step IDs",
-        ("worker/context.py", 'self.id_bytes + self.headers.get(RUN_HEADER, "").encode()', "self.id_bytes"),
+        (
+            "worker/attempts/context_internals.py",
+            'self.id_bytes + self.headers.get(RUN_HEADER, "").encode()',
+            "self.id_bytes",
+        ),
     ),
     _steps(
         "the winner of first() is not recorded",
