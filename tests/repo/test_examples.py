@@ -39,7 +39,7 @@ def test_shop_example_passes(has_keys: bool, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support"), prepend=os.pathsep)
     done = run_pytest(SHOP, *(["-p", "restricted_keys"] if has_keys else []))
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"^21 passed", done.stdout, re.MULTILINE), done.stdout
+    assert re.search(r"^22 passed", done.stdout, re.MULTILINE), done.stdout
 
 
 def test_durable_execution_example_passes() -> None:

@@ -39,6 +39,11 @@ def test_order_is_settled(
     assert client.get(path).json()["status"] == status
 
 
+def test_invalid_order_has_no_task(client: TestClient, relay: Relay) -> None:
+    assert client.post("/orders", json=NEW_ORDER | {"delivery_day": "9999-01-01"}).status_code == 422
+    assert relay.send() == 0
+
+
 def test_rolled_back_order_has_no_task(
     client: TestClient, order: Order, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
