@@ -38,6 +38,8 @@ HARMLESS_CHANGES = {
     "tq submit": {"--queue defaults to 'default'"},  # The command applies this default itself, as do the next two.
     "tq keys create": {"--role defaults to 'app'"},
     "tq config init": {"--name defaults to 'tq'"},
+    # The first edition supplies these defaults, which `test_editions.py` checks.
+    "tq.App()": {"publish_options defaults to False", "runtime defaults to 'trio'"},
     "tq.contrib.pydantic_ai": {"call_tool", "request", "request_stream"},
 }
 ALWAYS_REQUIRED = {"POST /tasks/{id}/signals/~": {"id"}}  # Earlier OpenAPI documents omit this part of the path.
