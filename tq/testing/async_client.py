@@ -210,7 +210,8 @@ class SimulatedAsyncEvents(AsyncEvents):
         Return False when the timeout has passed. Without a timeout, return False once nothing can happen any more.
         """
         sync_driver, timeout = self._sync_driver, self._timeout
-        end_ms = None if timeout is None else sync_driver.now_ms + round(timeout * 1000)
+        started_ms = sync_driver.now_ms
+        end_ms = None if timeout is None else started_ms + round(timeout * 1000)
         with sync_driver.waiting(timeout):
             while True:
                 # Wait in intervals, and check after each whether the simulation is quiescent, which means that nothing
@@ -219,5 +220,5 @@ class SimulatedAsyncEvents(AsyncEvents):
                 until_ms = check_ms if end_ms is None else min(check_ms, end_ms)
                 if await sync_driver.wait_until(lambda: bool(self._rows) or self._is_closed, until_ms):
                     return True
-                if sync_driver.is_quiescent if end_ms is None else sync_driver.now_ms >= end_ms:
+                if sync_driver.is_quiescent(started_ms) if end_ms is None else sync_driver.now_ms >= end_ms:
                     return False

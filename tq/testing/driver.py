@@ -23,6 +23,7 @@ from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.testing.connection import ConnectFailed, SimulatedConnection
 from tq.testing.history import HistoryRecorder
+from tq.testing.lasting_pauses import describe_lasting_pause
 from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.quiescence import QUIESCENCE_MS, is_quiescent, waiting_without_timeout
 from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
@@ -207,7 +208,10 @@ class SimulatedDriver(Runner):
                 "a handler is blocking the event loop that other handlers need. Use `await handle.aresult()` instead "
                 "of a blocking call."
             )
-        if is_quiescent(self._runtime):
+        if is_quiescent(self._runtime, started_ms):
+            leader = self._runtime.leader()
+            if leader is not None and (pause := describe_lasting_pause(self._runtime.broker(leader).txn)):
+                return f"no task can make progress, and {pause}."
             return (
                 "no task can make progress and nothing is scheduled. Is there a worker for this type and queue? "
                 "`explain()` shows what the task is waiting for."
@@ -218,10 +222,9 @@ class SimulatedDriver(Runner):
     def now_ms(self) -> int:
         return self._runtime.now_ms
 
-    @property
-    def is_quiescent(self) -> bool:
-        """Whether nothing in the simulation can make progress, so that its unfinished tasks will never finish."""
-        return is_quiescent(self._runtime)
+    def is_quiescent(self, started_ms: int) -> bool:
+        """Return whether nothing in the simulation can make progress, for a wait that began at ``started_ms``."""
+        return is_quiescent(self._runtime, started_ms)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
         """Return a context manager to hold during a wait. If ``timeout`` is None, it counts the wait as unlimited.
@@ -240,10 +243,11 @@ class SimulatedDriver(Runner):
         runtime = self._runtime
         if not rows.empty():
             return rows.get_nowait()
-        end_ms = None if timeout is None else runtime.now_ms + round(timeout * 1000)
+        started_ms = runtime.now_ms
+        end_ms = None if timeout is None else started_ms + round(timeout * 1000)
         with runtime.driving(), self.waiting(timeout):
             while not runtime.drive_until(lambda: not rows.empty(), _earliest(runtime.now_ms + QUIESCENCE_MS, end_ms)):
-                if (end_ms is not None and runtime.now_ms >= end_ms) or (end_ms is None and is_quiescent(runtime)):
+                if is_quiescent(runtime, started_ms) if end_ms is None else runtime.now_ms >= end_ms:
                     break
         return rows.get_nowait()
 

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
+from tq.testing.lasting_pauses import LASTING_PAUSE_MS, wakes_only_lasting_pauses
 from tq.testing.runtime import SimRuntime
 
 QUIESCENCE_MS: Final = 60_000  # How long a wait lasts before it is checked for quiescence.
@@ -38,11 +39,12 @@ def waiting_without_timeout(runtime: SimRuntime) -> Iterator[None]:
         runtime.untimed_waits -= 1
 
 
-def is_quiescent(runtime: SimRuntime) -> bool:
+def is_quiescent(runtime: SimRuntime, started_ms: int) -> bool:
     """Return whether nothing in the simulation can make progress, so that unfinished tasks will never finish.
 
     Running async handlers count as progress unless they are deadlocked. Without a leader, the brokers can do no work,
-    so only the handlers are checked.
+    so only the handlers are checked. The tries of paused tasks count as progress until the caller's wait, which began
+    at ``started_ms``, has given them time to recover. The test may have fixed their code just before that wait.
     """
     leader = runtime.leader()
     async_attempt_count = sum(loop.attempt_count for loop in runtime.loops.values())
@@ -57,7 +59,10 @@ def is_quiescent(runtime: SimRuntime) -> bool:
         return False
     settings = broker.replica.applier.machine.settings
     # Timers for cleanup and for cron schedules (`BACKGROUND_TIMERS`) do not count as progress.
-    timers = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in BACKGROUND_TIMERS]
+    ignored = BACKGROUND_TIMERS
+    if runtime.now_ms - started_ms >= LASTING_PAUSE_MS and wakes_only_lasting_pauses(broker.txn):
+        ignored |= {Timer.WAKE}
+    timers = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in ignored]
     # Any lease beyond those of the blocked handlers can still expire or be used, which would be progress.
     blocked_handler_count = len(runtime.sync_handlers.stack) + async_attempt_count
     return len(broker.leadership.leases) == blocked_handler_count and all(at_ms is None for at_ms in timers)

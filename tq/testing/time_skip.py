@@ -93,7 +93,8 @@ def _wait(
                 polls += 1
                 skip_ms = _skippable_ms(runtime, end_ms) if polls >= POLLS_BEFORE_SKIP else 0
                 # Skip only if that covers more time than one long poll. The skip ends early if the task finishes.
-                if skip_ms > limits.WAIT_MS_MAX:
+                # In a quiescent simulation, it would lead to a paused task's next try, which looks like progress.
+                if skip_ms > limits.WAIT_MS_MAX and not (timeout is None and driver.is_quiescent_since(started_ms)):
                     yield TimeSkip(skip_ms, is_done)
             except TqError as error:
                 effect = operation.throw(error)

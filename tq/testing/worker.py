@@ -33,6 +33,7 @@ from tq.testing.warning_log import show_warning
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.batch import split_outcome
+from tq.worker.attempts.tracker import PAUSED_EVENT
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.driver import APP_WARNING_EVENTS
@@ -363,10 +364,11 @@ class Worker:
         attempts.to_kill.clear()  # Simulated handlers cannot be killed, so they keep their slots.
         if self.core.log_events:
             events, self.core.log_events = self.core.log_events, []
-            self.log_events.extend(events)
             for event, fields in events:
-                if event in APP_WARNING_EVENTS:
+                # Each automatic try of a paused task repeats its warning, and virtual time makes those tries frequent.
+                if event in APP_WARNING_EVENTS and not (event == PAUSED_EVENT and (event, fields) in self.log_events):
                     show_warning(event, fields)
+                self.log_events.append((event, fields))
 
     def _stop_attempt(self, attempt: RunningAttempt) -> None:
         if attempt.handler.is_async:

@@ -28,7 +28,7 @@ from tq.worker.attempts.attempt import Executor, RunningAttempt
 from tq.worker.attempts.cleanup_warnings import CLEANUP_HINTS
 from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
-from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
+from tq.worker.attempts.tracker import PAUSED_EVENT, STEP_OUTLIVED_EVENT
 from tq.worker.core import (
     HOLD_REJECTED_EVENT,
     INTERNAL_ERROR_EVENT,
@@ -51,7 +51,7 @@ LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and th
 
 APP_WARNING_EVENTS: Final = frozenset(
     {
-        "task paused",
+        PAUSED_EVENT,
         *CLEANUP_HINTS,
         LIMITS_REJECTED_EVENT,
         MANIFEST_REJECTED_EVENT,

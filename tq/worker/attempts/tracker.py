@@ -42,7 +42,7 @@ import attrs
 from tq import limits
 from tq.errors import TqError
 from tq.limits import SESSION_TASKS_MAX
-from tq.model.divergence import Divergence
+from tq.model.divergence import Cause, Divergence
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.model.manifest import Manifest
 from tq.model.named_limits import GrantedLimits
@@ -88,6 +88,11 @@ RECORDED_BY_BROKER: Final = (
     StopReason.DEADLINE,
     StopReason.LOST,
 )  # The worker reports no outcome for these.
+PAUSED_EVENT: Final = "task paused"
+PAUSED_HINT: Final = (
+    "compute values that differ between runs, such as `uuid4()` or the current time, inside a step. If a deploy has "
+    "changed the task, restore its code or run `tq resolve`"
+)
 STEP_OUTLIVED_EVENT: Final = "step has outlived its attempt, so its compensation must wait for it"
 STEP_OUTLIVED_HINT: Final = (
     "give the calls in the step a timeout that is shorter than the task's, or "
@@ -527,8 +532,11 @@ class AttemptTracker:
             return
         # The durable task's code no longer matches its step history. The body describes the difference.
         elif kind == PAUSE:
-            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": Divergence(*body).describe()}
-            self._log_event("task paused", fields)
+            divergence = Divergence(*body)
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": divergence.describe()}
+            if divergence.cause not in (Cause.UNREADABLE_INPUT, Cause.UNREADABLE_RECORD):
+                fields["hint"] = PAUSED_HINT
+            self._log_event(PAUSED_EVENT, fields)
         elif kind == FAIL:
             self._on_failed(attempt, FailureBody.decode(body))
         elif kind == SNOOZE and body == UPGRADE_SNOOZE_MS and self._channel and not self._channel.supports_values:
