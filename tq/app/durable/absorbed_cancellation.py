@@ -46,6 +46,8 @@ class CancellationWatch:
                     resume, argument = iterator.send, (yield future)
                 except BaseException as error:  # noqa: BLE001 - it is raised in the coroutine
                     self.has_caught |= isinstance(error, cancelled)
+                    # Drop this frame, or it would follow the function's own and count as the error's location.
+                    BaseException.with_traceback(error, error.__traceback__ and error.__traceback__.tb_next)
                     resume, argument = iterator.throw, error
         except StopIteration as stop:
             return stop.value

@@ -91,3 +91,24 @@ async def index_on_trio() -> None:
 
 def test_replay_on_trio_repeats_the_cancellation() -> None:
     assert run(index_on_trio) == ["cancelled"] * 2
+
+
+def test_error_of_an_awaited_future_is_located_in_the_step():
+    app = App()
+
+    @step(name="reserve")
+    async def reserve() -> None:
+        loop = asyncio.get_running_loop()
+        response = loop.create_future()
+        loop.call_soon(response.set_exception, TimeoutError())
+        await response
+
+    @app.task(name="book", retry=Retry(max_attempts=1))
+    async def book() -> None:
+        await reserve()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        book.submit()
+        broker.run_until_done()
+        assert [group.place for group in broker.client.failures()] == ["durable/test_absorbed_cancellation.py:reserve"]
