@@ -136,6 +136,6 @@ def _insert(connection: Any, rows: Rows) -> None:
     A relay sends these rows to the brokers. If this process runs any relays, they are woken when the transaction
     commits, so that they need not wait for their next poll.
     """
-    insert_with_cursor(connection, rows)
+    insert_with_cursor(connection, rows, "run `manage.py migrate`.")
     if RUNNING_RELAYS and connection.in_atomic_block:
         connection.on_commit(wake_relays)

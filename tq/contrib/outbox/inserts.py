@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 from tq.client.operations.outbox import OutboxEntry
@@ -12,6 +13,8 @@ from tq.system import RealClock
 
 COLUMNS: Final = ("task", "type", "queue", "created_ms", "data")
 Rows = list[tuple[Any, ...]]
+CREATE_REMEDY: Final = "run `tq outbox DATABASE --create`."
+_MISSING_TABLE_CODES: Final = frozenset({"42P01", "SQLITE_ERROR"})  # SQLite has only its generic code for this.
 
 
 def build_rows(submissions: list[OutboxEntry]) -> Rows:
@@ -34,15 +37,30 @@ _FORMAT: Final = build_insert(["%s"] * len(COLUMNS))
 _NUMBERED: Final = build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
 
 
-def insert_with_cursor(connection: Any, rows: Rows) -> None:
-    """Insert through a psycopg, psycopg2 or Django connection."""
-    with connection.cursor() as cursor:
+@contextmanager
+def explain_missing_table(remedy: str) -> Iterator[None]:
+    """Add a note with ``remedy`` to a database error that can mean that the outbox table is missing."""
+    try:
+        yield
+    except Exception as error:
+        # SQLAlchemy and Django wrap the driver's error, which has the code.
+        sources = (error, getattr(error, "orig", error.__cause__))
+        names = ("sqlstate", "pgcode", "sqlite_errorname")
+        if any(getattr(source, name, None) in _MISSING_TABLE_CODES for source in sources for name in names):
+            error.add_note(f"If the table tq_outbox is missing, {remedy}")
+        raise
+
+
+def insert_with_cursor(connection: Any, rows: Rows, remedy: str = CREATE_REMEDY) -> None:
+    """Insert through a psycopg, psycopg2 or Django connection. ``remedy`` says how to create a missing table."""
+    with explain_missing_table(remedy), connection.cursor() as cursor:
         cursor.executemany(_choose_statement(cursor), rows)
 
 
 async def insert_with_async_cursor(connection: Any, rows: Rows) -> None:
-    async with connection.cursor() as cursor:
-        await cursor.executemany(_choose_statement(cursor), rows)
+    with explain_missing_table(CREATE_REMEDY):
+        async with connection.cursor() as cursor:
+            await cursor.executemany(_choose_statement(cursor), rows)
 
 
 def _choose_statement(cursor: Any) -> str:

@@ -1,6 +1,7 @@
 """Mistakes with SQLAlchemy and FastAPI are reported, and correct programs are not."""
 
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 
 import pytest
 from fastapi import Depends, FastAPI
@@ -149,3 +150,9 @@ def test_error_for_a_dropped_table_gives_the_fix(engine):
         session.execute(text("DROP TABLE tq_outbox"))
         with pytest.raises(OperationalError, match="include_name"):
             ship.submit()
+
+
+def test_missing_table_keeps_the_drivers_error_and_names_the_remedy(engine):
+    connection = sqlite3.connect(":memory:")
+    with closing(connection), outbox(connection), pytest.raises(sqlite3.OperationalError, match="--create"):
+        ship.submit()
