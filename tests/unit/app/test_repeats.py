@@ -140,6 +140,7 @@ def test_the_error_names_what_differs(app):
         with request(tenant), pytest.raises(Conflict, match=part) as error:
             task.submit(order)
         assert error.value.detail["differs"] == [part]
+        assert ("timestamp" in error.value.message) == (part == "payload")
 
 
 def test_only_traces_are_ignored_if_the_existing_task_is_purged(broker):

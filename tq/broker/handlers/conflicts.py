@@ -17,6 +17,10 @@ from tq.statemachine.tasks.repeats import find_differences
 EXPLAINED_MAX: Final = 100  # Each explanation reads a stored task.
 PARTS_MAX: Final = 5
 PART_CHARS_MAX: Final = 80
+PAYLOAD_HINT: Final = (
+    ". If this is a repeat of the same request, an argument probably contains a generated value, such as a model's "
+    "default timestamp or ID. In that case, repeat the original value, because a new key or ID would run the task twice"
+)
 
 
 def explain_conflicts(replica: Replica, specs: Sequence[bytes], items: list[Any]) -> list[Any]:
@@ -36,4 +40,5 @@ def explain_conflicts(replica: Replica, specs: Sequence[bytes], items: list[Any]
 def _with_parts(error: TqError, parts: list[str]) -> Conflict:
     shown = [part[:PART_CHARS_MAX] for part in parts[:PARTS_MAX]]
     names = ", ".join(["the payload (arguments)" if part == "payload" else f"`{part}`" for part in shown])
-    return Conflict(f"{error.message}. The tasks differ in {names}", detail={**error.detail, "differs": shown})
+    hint = PAYLOAD_HINT if "payload" in shown else ""
+    return Conflict(f"{error.message}. The tasks differ in {names}{hint}", detail={**error.detail, "differs": shown})
