@@ -21,6 +21,7 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.step_limits import StepLimits
 from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
+from tq.app.durable.undo_arguments import warn_if_misplaced
 from tq.app.effects import arun_effects, run_effects
 from tq.app.interfaces import codecs_of
 from tq.app.limit import Limit, reject_once
@@ -181,6 +182,7 @@ class _BaseStep(Generic[P, R]):
                 return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
+                warn_if_misplaced(self.identity.definition.parameters, self.undo.definition.parameters, len(args))
                 call.record_undo(self.undo, args, kwargs)
             await aflush(call.step_log)
             # Warn if the task function returned during that wait, because the step will then never run.
@@ -294,6 +296,7 @@ class Step(_BaseStep[P, R]):
                 return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
+                warn_if_misplaced(self.identity.definition.parameters, self.undo.definition.parameters, len(args))
                 call.record_undo(self.undo, args, kwargs)
             flush(call.step_log)
             # A step without `retry`, `timeout` and `limits` has a single try. `with call` marks the step as running.

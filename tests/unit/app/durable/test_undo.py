@@ -265,3 +265,28 @@ async def books_in_a_step() -> None:
 def test_step_cannot_submit_a_task_with_undo(broker: MemoryBroker) -> None:
     books_in_a_step.submit().result(timeout=5)
     assert done == ["refused"]
+
+
+@pytest.mark.parametrize("how", ["step", "child", "keywords", "other names"])
+def test_swapped_parameters_are_reported_once(how, caplog):
+    app = App()
+
+    def move(source: str, target: str) -> None: ...
+
+    def swapped(target: str, source: str) -> None: ...
+
+    def renamed(old: str, new: str) -> None: ...
+
+    undo = app.task(name=f"unmove-{how[0]}")(renamed if how == "other names" else swapped)
+    child = app.task(name="move")(move).options(undo=undo)
+    work = child.submit if how == "child" else step(name="move", undo=undo)(move)
+
+    @app.durable_task(name="saga")
+    def saga() -> None:
+        for target in "bc":
+            work(source="a", target=target) if how == "keywords" else work("a", target)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        saga.submit().result()
+    assert ["`target`" in message for message in caplog.messages] == ([True] if how in ("step", "child") else [])
