@@ -22,6 +22,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.util.quantities import pluralize
 
+SAGA_SEARCHES_MAX: Final = 64  # The search for each member's saga reads several rows.
 PAGE_MEMBERS: Final = 500
 SCANNED_MAX: Final = 10_000
 """The maximum number of members scanned for an explanation."""
@@ -199,7 +200,7 @@ def _scan_incomplete(txn: ReadTxn, record: Group, *, with_steps: bool) -> Iterat
 
 def _has_compensated_member(txn: ReadTxn, record: Group) -> bool:
     """Return whether a saga has started to compensate one of the first members that a retry would run again."""
-    ids = [id for id, _state, _reason in islice(_scan_incomplete(txn, record, with_steps=True), PAGE_MEMBERS)]
+    ids = [id for id, _state, _reason in islice(_scan_incomplete(txn, record, with_steps=True), SAGA_SEARCHES_MAX)]
     cache: compensated_children.UndoCache = {}
     return any(
         compensated_children.find_compensation(txn, t.unpack(id, raw), cache) is not None
