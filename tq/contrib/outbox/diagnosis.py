@@ -16,6 +16,7 @@ from tq.limits import ID_BYTES
 from tq.model.task_spec import parse
 from tq.system import RealClock
 from tq.util.quantities import pluralize
+from tq.util.shell_quote import command
 from tq.util.time_format import format_duration
 
 WATCH_S: Final = 3.0
@@ -111,7 +112,8 @@ def _creates(data: object, id: bytes) -> bool:
 def _describe_task(seq: int, type_column: object, queue: object, created_ms: object, error: object) -> OutboxTask:
     if error is not None:
         why = f"rejected: the relay could not submit row {seq} of the outbox: {escape_unprintable(error)}"
-        advice = f"fix the cause and run `tq outbox DATABASE --retry {seq}`, or delete the row with `--drop {seq}`"
+        retry = command("tq outbox DATABASE --retry {}", seq)
+        advice = f"fix the cause and run `{retry}`, or delete the row with `--drop {seq}`"
     else:
         age_s = max(0, RealClock().wall_ms() - created_ms) // 1000 if isinstance(created_ms, int) else 0
         why = f"in the outbox: it was submitted {format_duration(age_s)} ago as row {seq}, and no relay has sent it yet"
