@@ -15,6 +15,7 @@ import trio
 from tq import App, Retry, Snooze, TaskFailed, current, sleep, step
 from tq.testing import memory_broker
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
+from tq.worker.durable.advice import FAILED_TRY_EVENT
 
 app = App()
 approval = app.promise("approval", bool)
@@ -219,7 +220,8 @@ def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, ca
                 handle.result()
             app.handle(broker.client.run_again(handle.id).id).result(timeout=10)
     is_reported = case not in ("no cleanup", "retry after", "caught")
-    assert [entry["step"] for entry in logs if "step" in entry] == ["resize"] * is_reported
+    reported = [entry["step"] for entry in logs if "step" in entry and entry["event"] != FAILED_TRY_EVENT]
+    assert reported == ["resize"] * is_reported
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import structlog
 from tq import App, Retry, current, sleep, step
 from tq.model.exported_history import ExportedHistory
 from tq.testing import memory_broker
+from tq.worker.durable.advice import FAILED_TRY_EVENT
 from tq.worker.durable.dry_run import ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
@@ -72,7 +73,6 @@ def test_new_step_id_is_reported(form: str, change: str, is_noted: bool, is_repl
         with read_only(loaded):
             report = replay_history(loaded, history)
     assert len(set(step_ids)) == 1 + is_replaced
-    assert [(entry["log_level"], entry["step"]) for entry in logs if "step" in entry] == [
-        ("warning", "charge")
-    ] * is_replaced
+    reports = [entry for entry in logs if "step" in entry and entry["event"] != FAILED_TRY_EVENT]
+    assert [(entry["log_level"], entry["step"]) for entry in reports] == [("warning", "charge")] * is_replaced
     assert (report.status, len(report.notes)) == (ReplayStatus.OK, is_noted)
