@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum d6675459a6e60345).
+# Generated from deploy/helm/tq by `make manifests` (checksum 69aba6ba0aff54bc).
 ---
 apiVersion: apps/v1
 kind: Deployment
