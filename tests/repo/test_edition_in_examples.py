@@ -8,7 +8,6 @@ from tests.repo.files import ROOT
 
 EXEMPT = ("docs/releases/", "docs/reference/editions.md", "tq/bench/")
 """The pages that describe older defaults, and programs that are not examples."""
-UNFINISHED = ("docs/examples/",)
 DEFINITION = re.compile(r"\b\w+ = (?:tq\.)?App(\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\))")
 
 
@@ -21,7 +20,7 @@ def test_every_example_app_has_an_edition():
     found = {
         name: apps
         for path in paths
-        if not (name := path.relative_to(ROOT).as_posix()).startswith(EXEMPT + UNFINISHED)
+        if not (name := path.relative_to(ROOT).as_posix()).startswith(EXEMPT)
         and "App(" in (text := path.read_text(encoding="utf-8"))
         and (apps := find_apps_without_edition(text))
     }
