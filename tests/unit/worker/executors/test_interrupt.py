@@ -152,6 +152,7 @@ def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -
     for limit in ("POLLS_MAX", "DELAY_MS_MAX"):  # A busy machine may need longer than the default.
         monkeypatch.setattr(f"tq.worker.executors.interrupt.{limit}", 100_000)
     threads = []
+    children = []  # Freeing a thread runs a weak reference's callback, in which Python would discard the interrupt.
     for _ in range(100):
         started = threading.Event()
 
@@ -159,7 +160,8 @@ def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -
             with suppress(Stopped):
                 while True:
                     started.set()
-                    threading.Thread(target=lambda: None).start()
+                    children.append(threading.Thread(target=lambda: None))
+                    children[-1].start()
                     sorted(range(10_000), key=str)
 
         thread = threading.Thread(target=run, daemon=True)
