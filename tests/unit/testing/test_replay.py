@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -9,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 
 from tq import App, Finished, InvalidRequest, current, group, resource, sleep, step
 from tq.model.exported_history import ExportedHistory
@@ -79,6 +81,56 @@ def test_changed_argument_is_reported_with_the_held_call(runtime: str) -> None:
     with pytest.raises(AssertionError, match=r"held: charge\(8\)"):
         assert_replays(build_app(runtime, amount=7), history, call_timeout=0.02)
     assert effects == []
+
+
+def build_branching_app(runtime: str, branch: Callable[[int], Any]) -> App:
+    """Return an app whose task runs ``branch`` three times in a nursery or task group."""
+    app = App(runtime=runtime)
+
+    @app.durable_task(name="fan_out")
+    async def fan_out() -> None:
+        if runtime == "trio":
+            async with trio.open_nursery() as nursery:
+                for number in range(3):
+                    nursery.start_soon(branch, number)
+        else:
+            async with asyncio.TaskGroup() as tasks:
+                for number in range(3):
+                    tasks.create_task(branch(number))
+
+    return app
+
+
+async def charge_and_sleep(number: int) -> None:
+    await acharge(number)
+    await sleep(86_400)
+
+
+def export_branches(app: App) -> dict[str, Any]:
+    with memory_broker() as broker:
+        broker.run(app)
+        id = broker.client.submit("fan_out", b"{}", content_type="application/json").id
+        broker.advance(60)
+        return broker.client.export_history(id)
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_unchanged_code_replays_inside_a_task_group(runtime: str) -> None:
+    app = build_branching_app(runtime, charge_and_sleep)
+    assert_replays(app, export_branches(app))
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_error_inside_a_task_group_is_reported_with_its_cause(runtime: str) -> None:
+    async def broken(number: int) -> None:
+        try:
+            await charge_and_sleep(number)
+        finally:
+            raise KeyError("seat")
+
+    history = export_branches(build_branching_app(runtime, charge_and_sleep))
+    with pytest.raises(AssertionError, match="KeyError: 'seat'"):
+        assert_replays(build_branching_app(runtime, broken), history)
 
 
 @pytest.mark.parametrize("is_group", [False, True], ids=["task", "group"])
