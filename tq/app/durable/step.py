@@ -76,7 +76,9 @@ class _BaseStep(Generic[P, R]):
         self.function = function
         self.key = key
         self.undo = undo
-        self.identity = StepIdentity(function, _step_name(function, key, name), key, second_key)
+        self.identity = StepIdentity(
+            function, _step_name(function, key, name), key, second_key, has_undo=undo is not None
+        )
         self._options: dict[str, Any] = {"name": name, "retry": retry, "timeout": timeout, "limits": limits}
         self._limits: CallLimits | None = None
         if limits is not None:

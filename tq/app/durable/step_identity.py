@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from tq.app.definition import Definition
 from tq.app.durable.step_keys import digest
+from tq.app.durable.undo_arguments import RESOURCE_ADVICE
 from tq.app.identity import JSON_CODEC as JSON_CODEC
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Hints
@@ -50,14 +51,18 @@ class StepIdentity:
     If ``key`` is set, it replaces the arguments. It is either a value or a function of the arguments.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, key: StepKey | None, second_key: bytes = b"") -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str, key: StepKey | None, second_key: bytes, *, has_undo: bool
+    ) -> None:
         """Prepare to compute the keys by which a replay finds the recorded results of the step ``name``.
 
         Args:
             key: A value, or a function of the arguments, that identifies a call instead of its arguments.
             second_key: A fallback that identifies the call if its main key matches no record.
+            has_undo: Whether the step has a compensation, so that a ``key`` does not allow unserializable arguments.
         """
         self.name = name
+        self._argument_advice = RESOURCE_ADVICE if has_undo else _KEY_ADVICE
         try:
             self.definition = Definition(name, function, JSON_CODEC)
         except ValueError:  # Many built-in functions have no signature.
@@ -145,7 +150,7 @@ class StepIdentity:
             identify = self.definition.argument_rule.identify
             return call_coercing(lambda arguments, _hint: identify(arguments, hints), bound, hints or Any)[1]
         except InvalidRequest as error:
-            raise InvalidRequest(f"step {self.name}: {error.message}. {_KEY_ADVICE}") from error
+            raise InvalidRequest(f"step {self.name}: {error.message}. {self._argument_advice}") from error
 
 
 def _any_arguments(*args, **kwargs):  # type: ignore[no-untyped-def]  # Annotations would become the step's types.

@@ -1,18 +1,33 @@
-"""Warns about a compensation whose parameters are in another order than those of the work that it reverses."""
+"""Reports a compensation whose parameters do not fit the arguments of the work that it reverses."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from tq.app.arguments import Parameters
+from tq.errors import InvalidRequest
 from tq.util.warn_once import OnceLogger
 
 MISPLACED_MESSAGE: Final = (
     "tq: the compensation %s receives the positional arguments of %s in the same order, so its parameter `%s` gets "
     "argument %d, which is not `%s`. Give both functions the same parameters, or pass the arguments by keyword."
 )
+RESOURCE_ADVICE: Final = (
+    "A compensation is a task that receives all of its step's arguments, so they must be serializable and fit its "
+    "parameters. To use a resource, make the step a method of the resource's class, and give the compensation its own "
+    "`resource()` parameter."
+)
 
 _log: Final = OnceLogger()
+
+
+def unfit_arguments_error(step_name: str, undo_name: str, cause: InvalidRequest) -> InvalidRequest:
+    """Return the error for a step whose arguments its compensation has rejected with ``cause``."""
+    return InvalidRequest(
+        f"cannot start step {step_name}, because its compensation {undo_name} cannot receive its arguments: "
+        f"{cause.message.removesuffix('.')}. {RESOURCE_ADVICE}",
+        detail=cause.detail,
+    )
 
 
 def warn_if_misplaced(work: Parameters, undo: Parameters, positional_count: int) -> None:

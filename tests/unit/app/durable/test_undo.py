@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tq import App, Fatal, InvalidRequest, InvalidState, Retry, current, group, limits, sleep, step
+from tq import App, Fatal, Finished, InvalidRequest, InvalidState, Retry, current, group, limits, resource, sleep, step
 from tq.testing import MemoryBroker, memory_broker
 
 app = App()
@@ -290,3 +290,69 @@ def test_swapped_parameters_are_reported_once(how, caplog):
         broker.run(app)
         saga.submit().result()
     assert ["`target`" in message for message in caplog.messages] == ([True] if how in ("step", "child") else [])
+
+
+@pytest.mark.parametrize("how", ["by position", "by keyword", "without a key", "as a method"])
+def test_step_with_undo_that_receives_a_resource_reports_the_remedy(how):
+    app, calls = App(), []
+
+    @app.task(name="apologize")
+    def apologize(user: str, mailer: Any = resource("mailer")) -> None:
+        calls.append(("apologize", user, type(mailer)))
+
+    class Mailer:
+        @step(name="greet", undo=apologize)
+        def greet(self, user: str) -> None:
+            calls.append(("greet", user))
+
+    app.resource("mailer")(Mailer)
+
+    @step(name="greet", undo=apologize, key=None if how == "without a key" else "only")
+    def greet(user: str, mailer: Mailer) -> None:
+        calls.append(("greet", user))
+
+    @app.durable_task(name="welcome", retry=Retry(max_attempts=1))
+    def welcome(mailer: Mailer = resource("mailer")) -> None:
+        if how == "as a method":
+            mailer.greet("ana")
+            raise Fatal("no such user")
+        greet("ana", mailer=mailer) if how == "by keyword" else greet("ana", mailer)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = welcome.submit()
+        broker.advance(10)
+        error_type, message, _traceback = broker.client.get(handle.id).error
+    if how == "as a method":
+        assert calls == [("greet", "ana"), ("apologize", "ana", Mailer)]
+    else:
+        assert (calls, error_type) == ([], "tq.errors.InvalidRequest")
+        assert "step greet" in message
+        assert "`resource()`" in message
+
+
+@pytest.mark.parametrize(("is_refunded", "status"), [(True, "complete"), (False, "failed")])
+def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded, status):
+    app, statuses = App(edition=2027), []
+
+    @app.task(name="pay_back")
+    def pay_back() -> None:
+        if not is_refunded:
+            raise Fatal("the card is closed")
+
+    @app.durable_task(name="trip")
+    def trip() -> None:
+        step(name="pay", undo=pay_back)(lambda: None)()
+        raise Fatal("no hotel")
+
+    @app.on_finished(trip, queue="hooks", name="notify")
+    def notify(task: Finished[None]) -> None:
+        statuses.append(trip.handle(task.id).explain().facts.get("cleanup"))
+
+    with memory_broker() as broker:
+        key = broker.client.create_key("worker", role="worker").key
+        with app.use(broker.new_client(api_key=key)):
+            broker.worker(app, api_key=key)
+            trip.submit()
+            broker.advance(10)
+    assert statuses == [status]
