@@ -130,3 +130,11 @@ def test_overlong_file_name_is_reported_without_a_traceback(args: list[str]) -> 
     result = run(FakeClient(), *args)
     assert result.exit_code in (1, 2)
     assert result.stderr.startswith(("tq: ", "Usage: "))
+
+
+@pytest.mark.parametrize("command", ["worker", "dev"])
+@pytest.mark.parametrize("module", ["myapp", "shop.tasks:app", "src/manage.py"])
+def test_module_after_outbox_is_explained(command: str, module: str) -> None:
+    result = run(FakeClient(), command, "--outbox", module)
+    assert result.exit_code == 2
+    assert f"`{module} --outbox`" in result.stderr

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +11,17 @@ import typer
 from tq import limits
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
+
+
+def _reject_module(value: str | None) -> str | None:
+    """Explain that ``--outbox``, whose value is optional, has consumed the module that follows it."""
+    if value and re.fullmatch(r"[\w./-]+(:\w+)?", value):
+        raise typer.BadParameter(
+            f"{value!r} is not a database address, such as postgresql://USER@HOST/NAME or sqlite:///FILE. If it is "
+            f"your module, put it before the option: `{value} --outbox`."
+        )
+    return value
+
 
 ConfigFile = Annotated[
     Path | None,
@@ -80,6 +92,7 @@ RelayedOutbox = Annotated[
         metavar="[DATABASE]",
         help="Also relay the tasks in this database's outbox: postgresql://USER@HOST/NAME or sqlite:///FILE. Without "
         "a value, use a Django project's TQ_OUTBOX database, or else DATABASE_URL.",
+        callback=_reject_module,
     ),
 ]
 InspectedOutbox = Annotated[
