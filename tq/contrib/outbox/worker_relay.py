@@ -43,7 +43,9 @@ def open_worker_relay(option: str | None, app: Any, connection: dict[str, Any]) 
         return None
     if isinstance(database, Sqlite):  # A task may change the working directory before the relay reconnects.
         database.path = os.path.abspath(database.path)
-    return WorkerRelay(database, Client(**connection))  # A task could close the app's client.
+    # The relay has its own client, because a task could close the app's. The middleware identifies repeated rows.
+    middleware = getattr(app, "_client_options", {}).get("middleware")
+    return WorkerRelay(database, Client(**connection, middleware=middleware or ()))
 
 
 def _choose_database(option: str | None, app: Any) -> Database | None:

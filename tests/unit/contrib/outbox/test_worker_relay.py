@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.app.client_middleware import RequestId
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
+from tq import App
 from tq.contrib.outbox import Relay, admin, outbox, relay, relay_lease, worker_relay
 from tq.contrib.outbox.tables import open_database
 from tq.contrib.outbox.worker_relay import LEAVE_MS, MEASURE_INTERVAL_MS, WorkerRelay, open_worker_relay
@@ -143,3 +145,16 @@ def test_only_the_flag_starts_a_relay(url, monkeypatch):
     monkeypatch.delenv("DATABASE_URL")
     with pytest.raises(ConfigError, match="DATABASE_URL"):
         open_worker_relay("", app, connection)
+
+
+def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection, monkeypatch):
+    monkeypatch.setattr(worker_relay, "Client", broker.new_client)
+    shop = App(edition=2027, middleware=[RequestId()])
+    notify = shop.task(name="notify")(lambda: None).options(idempotency_key="order:7")
+    broker.use(shop)
+    for _ in range(2):
+        with connection, outbox(connection):
+            notify.submit()
+    open_worker_relay(url, shop, {}).send()
+    assert connection.execute("SELECT count(*) FROM tq_outbox").fetchone() == (0,)
+    assert len(broker.client.list(type="notify").tasks) == 1
