@@ -42,6 +42,8 @@ class Edition:
     """Whether test brokers run client middleware in full, instead of applying only its headers."""
     dev_relays_outbox: bool = False
     """Whether ``tq dev`` runs the relay of a Django project that has ``TQ_OUTBOX``."""
+    resumes_returned_workflows: bool = False
+    """Whether a plain task's next attempt completes a partly submitted workflow, instead of submitting a new one."""
 
     rejects_plain_histories: bool = False
     """Whether a task fails at its first step or wait unless it is an ``@app.durable_task``."""
@@ -67,6 +69,7 @@ EDITIONS: Final[Mapping[int, Edition]] = MappingProxyType(
             compensation_attempts=25,  # An immediate compensation must outlast the outage that failed its task.
             tests_run_client_middleware=True,
             dev_relays_outbox=True,
+            resumes_returned_workflows=True,
             rejects_plain_histories=True,
             rejects_never_due=True,
             rejects_implicit_utc=True,

@@ -37,6 +37,8 @@ Memberships = dict[int, tuple[int, bool]]
 """Maps a node's index to its group's index, and to whether it is an intermediate step instead of a member."""
 DuplicateCheck = Callable[[Conflict, list[str]], Effects[bool]]
 """Takes a conflict and the IDs of the groups that the batch would create, and returns whether it was sent before."""
+SentCheck = Callable[[Sequence[int]], Effects[bool]]
+"""Takes the indexes of a batch's nodes, and returns whether an earlier attempt has submitted that batch."""
 
 
 def submit_nodes(
@@ -46,6 +48,8 @@ def submit_nodes(
     submitting_task: AttemptRef | None = None,
     *,
     is_duplicate: DuplicateCheck | None = None,
+    was_sent: SentCheck | None = None,
+    resends: int = 0,
 ) -> Effects[list[Submitted]]:
     """Submit a workflow's nodes (tasks and groups) in batches under the given IDs, and return the outcome of each.
 
@@ -54,8 +58,10 @@ def submit_nodes(
     Args:
         submitting_task: A running task whose group the whole workflow joins, or None.
         is_duplicate: A check for whether a conflict only means that an earlier run submitted the same batch. A durable
-            task passes it, because its replays submit again under the same IDs. If it is None and a batch fails, the
-            earlier batches are cancelled.
+            task passes it, because its replays submit again under the same IDs.
+        was_sent: A check for batches to skip, which a task passes to resume the submission of its returned workflow.
+            If a batch fails and neither check is given, the earlier batches are cancelled.
+        resends: How often to send a batch again if no broker responds while a part of the workflow may exist.
     """
     # Map each node in a group to (the group's index, whether the node is an intermediate step). A group waits for such
     # a step, but does not collect its result.
@@ -86,8 +92,14 @@ def submit_nodes(
         while next_index < node_count and batch.try_add(next_index):
             next_index += 1
         try:
-            batch_outcomes = yield from batch.submit(app, submitting_task if callers_group in batch.groups else None)
+            if was_sent is not None and (yield from was_sent(batch.node_indexes)):
+                batch_outcomes = batch.as_duplicates()
+            else:
+                by = submitting_task if callers_group in batch.groups else None
+                batch_outcomes = yield from _submit_with_resends(app, batch, by, resends, is_first=not outcomes)
         except (TqError, Stopped) as error:
+            if was_sent is not None:
+                raise
             if is_duplicate is None:
                 # An interrupted request may have reached the broker. An outbox discards the earlier batches itself.
                 may_be_partly_submitted = bool(outcomes) or isinstance(error, Stopped)
@@ -101,12 +113,22 @@ def submit_nodes(
             if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new_group_ids)):
                 raise
             # An earlier run of the durable task has already submitted this batch.
-            batch_outcomes = {
-                index: Submitted(to_bytes("id", ids[index]), "duplicate", None) for index in batch.node_indexes
-            }
+            batch_outcomes = batch.as_duplicates()
         outcomes += [batch_outcomes[index] for index in batch.node_indexes]
         created_groups.update(batch.groups)
     return outcomes
+
+
+def _submit_with_resends(
+    app: AppInterface, batch: _Batch, by: AttemptRef | None, resends: int, *, is_first: bool
+) -> Effects[dict[int, Submitted]]:
+    for number in range(resends):  # The client has already waited when it raises this error, so no pause is needed.
+        try:
+            return (yield from batch.submit(app, by))
+        except BrokerUnavailable as error:
+            if is_first and number == 0 and not is_outcome_unknown(error):
+                raise
+    return (yield from batch.submit(app, by))
 
 
 def _cancel_partial_submission(app: AppInterface, nodes: Nodes, ids: Sequence[str], indexes: set[int]) -> Effects[None]:
@@ -223,6 +245,10 @@ class _Batch:
         except BatchRefused as error:
             raise self._rejection_cause(error) from error
         return dict(zip([*self.specs, *self.groups], items, strict=True))
+
+    def as_duplicates(self) -> dict[int, Submitted]:
+        """Return the outcomes, by node index, of a batch that was submitted before."""
+        return {index: Submitted(to_bytes("id", self._ids[index]), "duplicate", None) for index in self.node_indexes}
 
     def _shared_call(self, index: int) -> TaskCall | None:
         """Return a node's call if another caller may have submitted it, under the same ID or idempotency key."""

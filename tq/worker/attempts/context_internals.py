@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tq import limits
 from tq.model.enums import RUN_HEADER
+from tq.model.reports import WaitBody
 from tq.verdicts import Stopped
 from tq.worker import durable
 from tq.worker.attempts.old_names import OldContextNames
@@ -33,6 +35,16 @@ class ContextInternals(AttemptState, OldContextNames):
         (``RUN_HEADER``), so that each run gets different IDs.
         """
         return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
+
+    def children_to_cancel(self) -> list[Any] | None:
+        """Return the body of the WAIT outcome that lists the tasks to cancel along with this one, or None."""
+        if self.step_log is not None:
+            return self.step_log.waits.children_to_cancel()
+        ids = self.side_state.returned_ids
+        if not ids or self.channel is None or not self.channel.supports_steps:  # Older brokers have no such outcome.
+            return None
+        awaited = [(id, True) for id in ids[: limits.AWAITED_MAX]]
+        return WaitBody(awaited, other_children=ids[limits.AWAITED_MAX :][: limits.STEP_LOG_ROWS_MAX] or None).encode()
 
     def ensure_step_log(self) -> durable.step_log.StepLog:
         """Return the task's step history, creating it on first use.

@@ -570,7 +570,7 @@ class AttemptTracker:
         step_log = attempt.context.step_log
         if attempt.stop_reason is StopReason.CANCEL:
             # If the task was waiting for child tasks, a WAIT outcome lists them so that they are cancelled too.
-            children = reported_children or (None if step_log is None else step_log.waits.children_to_cancel())
+            children = reported_children or attempt.context.children_to_cancel()
             return AttemptOutcome(WAIT, children) if children else AttemptOutcome(CANCELLED)
         if attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
             # This is WAIT with what should wake the task, or PAUSE if its code does not match its step history.
