@@ -6,8 +6,8 @@ has done with structlog. The faults that a test provokes, such as a failed attem
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -19,6 +19,8 @@ from tq.model.declared_options import DEFAULT_QUEUE
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
+from tq.util.running_task import unrecorded_logging
+from tq.util.submission_log import get_submission_logger
 from tq.worker.durable.advice import FAILED_TRY_EVENT
 from tq.worker.logger import LOGGER_NAME
 
@@ -29,7 +31,7 @@ _MISROUTED_HINT: Final = "submit it to the queue that its code declares, or use 
 
 def show_warning(event: str, fields: Mapping[str, Any]) -> None:
     details = ", ".join(f"{name}={value!r}" for name, value in fields.items())
-    logging.getLogger(LOGGER_NAME).warning("tq: %s (%s)", event, details)
+    get_submission_logger(LOGGER_NAME).warning("tq: %s (%s)", event, details)
 
 
 class SimulatedWorkerLog:
@@ -38,10 +40,15 @@ class SimulatedWorkerLog:
     def warning(self, event: str, **fields: Any) -> None:
         if event != FAILED_TRY_EVENT:
             show_warning(event, fields)
-        structlog.get_logger(LOGGER_NAME).warning(event, **fields)
+        _pass_to_structlog("warning", event, **fields)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(structlog.get_logger(LOGGER_NAME), name)
+        return partial(_pass_to_structlog, name)
+
+
+def _pass_to_structlog(method: str, /, *args: Any, **fields: Any) -> Any:
+    with unrecorded_logging():  # The app may have configured structlog to call the handlers of `logging`.
+        return getattr(structlog.get_logger(LOGGER_NAME), method)(*args, **fields)
 
 
 def show_key_collisions(machine: StateMachine) -> None:

@@ -15,7 +15,9 @@ import sys
 import threading
 from contextlib import suppress
 from traceback import walk_stack
-from typing import Final
+from typing import Any, Final
+
+from tq.util.running_task import unrecorded_logging
 
 HANDLER_WAIT_S: Final = 0.1
 
@@ -23,8 +25,24 @@ _HANDLER_CALLERS: Final = ("Logger.callHandlers", "QueueListener.handle", "Handl
 _THREADS: Final[dict[str, threading.Thread]] = {}  # The latest thread of `warn_from_io_loop`, by format string.
 
 
-def get_submission_logger(name: str) -> logging.Logger:
-    """Return the logger ``name``, which then passes no record to the handlers from inside a handler."""
+class UnrecordedLogger(logging.LoggerAdapter[logging.Logger]):
+    """Keeps the submissions of a logger's handlers out of the running task's step history."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        with unrecorded_logging():
+            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
+
+
+def get_submission_logger(name: str) -> UnrecordedLogger:
+    """Return the logger ``name`` for lines that a replay may not repeat, such as a warning that appears only once."""
+    return UnrecordedLogger(get_recorded_logger(name))
+
+
+def get_recorded_logger(name: str) -> logging.Logger:
+    """Return the logger ``name``, which then passes no record to the handlers from inside a handler.
+
+    A durable task records the submissions of its handlers, so use it only for lines that every replay repeats.
+    """
     logger = logging.getLogger(name)
     logger.addFilter(_divert_nested_record)
     return logger
@@ -38,7 +56,7 @@ def is_in_log_handler() -> bool:
     )
 
 
-def warn_from_io_loop(logger: logging.Logger, message: str, *args: object) -> None:
+def warn_from_io_loop(logger: UnrecordedLogger, message: str, *args: object) -> None:
     """Log a warning from the thread or event loop that serves a connection.
 
     The handlers run in a new thread, because one may need that connection, or be locked by a caller that needs it.

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from tq.app.definition import Definition
-from tq.app.durable.context import context_outside_step, unrecorded
+from tq.app.durable.context import context_outside_step
 from tq.util.warn_once import OnceLogger
 from tq.worker.context import AttemptContext, current
 from tq.worker.durable.branches import STARTED_OPERATIONS
@@ -57,12 +57,11 @@ def _watching(caller: AttemptContext, name: str) -> Iterator[None]:
     STARTED_OPERATIONS.reset(token)
     if operations:
         return
-    with unrecorded(caller.id_bytes):
-        _REPEATED_CALLS.warn(
-            (caller.type, name),
-            "tq: durable task %s calls task %s directly, outside a step, so every replay repeats the call and its "
-            "effects. Use its `.task(...)` to run it as a child task, or call it in a step. If it has no effects, call "
-            "its `.function(...)` to avoid this warning.",
-            caller.type,
-            name,
-        )
+    _REPEATED_CALLS.warn(
+        (caller.type, name),
+        "tq: durable task %s calls task %s directly, outside a step, so every replay repeats the call and its "
+        "effects. Use its `.task(...)` to run it as a child task, or call it in a step. If it has no effects, call "
+        "its `.function(...)` to avoid this warning.",
+        caller.type,
+        name,
+    )

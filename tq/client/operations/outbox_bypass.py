@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from tq.client.operations.outbox import current_outbox, use_outbox
-from tq.util.submission_log import get_submission_logger
+from tq.util.submission_log import get_recorded_logger
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ def warn_if_bypassing_outbox(method: str) -> bool:
     """Log a warning and return True if this client method would write outside the caller's outbox transaction."""
     if method not in IMMEDIATE_WRITES or current_outbox() is None:
         return False
-    get_submission_logger("tq.client.outbox").warning(
+    get_recorded_logger("tq.client.outbox").warning(
         "tq: `%s()` was called inside a transaction with an outbox. The outbox stores only tasks, so this call takes "
         "effect immediately, and a rollback does not undo it. Call it after the commit, "
         "or submit a task that calls it.",

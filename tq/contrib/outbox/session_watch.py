@@ -11,9 +11,9 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
 from tq.contrib.outbox.inserts import is_instance, is_scoped_session
-from tq.util.submission_log import get_submission_logger
+from tq.util.submission_log import get_recorded_logger
 
-log: Final = get_submission_logger("tq.client.outbox")
+log: Final = get_recorded_logger("tq.client.outbox")
 _WATCHES: Final[WeakKeyDictionary[Any, _Watch]] = WeakKeyDictionary()
 
 

@@ -1,0 +1,38 @@
+"""The context variables of the running task and step. They are here because the client's loggers need them too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("tq_current")
+"""``tq.worker.context.CURRENT``, for the modules below ``Context``."""
+CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
+"""A function that computes the ID of the running step. It is lazy because few steps need their ID."""
+
+
+@contextmanager
+def unrecorded_logging() -> Iterator[None]:
+    """Treat a block in which tq logs a line as the inside of a step, because a replay may not log that line.
+
+    A log handler may submit a task. A replay would pause if the step history recorded that.
+    """
+    is_in_task_function = CURRENT_STEP.get() is None and CURRENT_CONTEXT.get(None) is not None
+    token = CURRENT_STEP.set(_get_task_id) if is_in_task_function else None
+    try:
+        yield
+    finally:
+        if token is not None:
+            CURRENT_STEP.reset(token)
+
+
+def is_logging_unrecorded() -> bool:
+    """Return whether only ``unrecorded_logging`` keeps the step history from recording the caller's operations."""
+    return CURRENT_STEP.get() is _get_task_id
+
+
+def _get_task_id() -> bytes:
+    id: bytes = CURRENT_CONTEXT.get().id_bytes
+    return id
