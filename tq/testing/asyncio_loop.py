@@ -19,6 +19,11 @@ from tq.worker.executors.invoke import ainvoke
 
 THREADED_LIBRARIES: Final = frozenset({"aiosqlite"})
 """Packages that complete each of their futures from their own thread, without calling ``run_in_executor``."""
+QUERY_WAIT_S_MAX: Final = 1.0
+"""The real time for which such a future stops virtual time. Its query may be waiting for a lock whose holder needs the
+simulation to run, and SQLite gives up after five seconds."""
+CONTENDED_QUERY_WAIT_S_MAX: Final = 0.1
+"""The limit after a query has exceeded the first one, which keeps a test with many competing writers quick."""
 
 
 class AsyncioLoop(HandoffLoop):
@@ -101,7 +106,10 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         self._internal_socket_count = len(
             self._virtual_selector.get_map()
         )  # asyncio's wakeup socket is not a handler's work.
-        self._thread_job_count = 0  # The number of unfinished futures that a real thread will complete.
+        self._thread_job_count = 0  # The number of `run_in_executor` calls that have not finished.
+        # The unfinished futures of `THREADED_LIBRARIES`, oldest first, with the selector's `waited_s` at their start.
+        self._queries: dict[asyncio.Future[Any], float] = {}
+        self._query_wait_s_max = QUERY_WAIT_S_MAX
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """Log an unhandled error, unless it is the ``Stopped`` with which tq ended a suspended task's coroutine."""
@@ -114,28 +122,37 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
     @property
     def external_work(self) -> int:
         """The number of real threads and sockets that the loop's coroutines are waiting for."""
-        return self._thread_job_count + len(self._virtual_selector.get_map()) - self._internal_socket_count
+        socket_count = len(self._virtual_selector.get_map()) - self._internal_socket_count
+        return self._thread_job_count + socket_count + (0 if self._has_overdue_query() else len(self._queries))
+
+    def _has_overdue_query(self) -> bool:
+        """Return whether a query may be blocked. Waiting for other queries would then use up its busy timeout."""
+        waited_s = self._virtual_selector.waited_s
+        is_overdue = waited_s - next(iter(self._queries.values()), waited_s) >= self._query_wait_s_max
+        if is_overdue:
+            self._query_wait_s_max = min(self._query_wait_s_max, CONTENDED_QUERY_WAIT_S_MAX)
+        return is_overdue
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Run ``func`` on a real thread, and count the job until it ends, so that virtual time does not run ahead of
         it.
         """
-        return self._count_thread_job(super().run_in_executor(executor, func, *args))
+        future = super().run_in_executor(executor, func, *args)
+        self._thread_job_count += 1
+        future.add_done_callback(self._on_thread_job_done)
+        return future
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Create a future, and count it as a thread's job if the caller is one of ``THREADED_LIBRARIES``.
+        """Create a future, and count it as a query if the caller is one of ``THREADED_LIBRARIES``.
 
         Only the caller distinguishes such a future from one that waits for a coroutine or for virtual time.
         """
         future = super().create_future()
         caller = (frame := inspect.currentframe()) and frame.f_back
         del frame  # A frame that refers to itself would keep the future alive until the next garbage collection.
-        is_threaded = caller is not None and caller.f_globals.get("__package__") in THREADED_LIBRARIES
-        return self._count_thread_job(future) if is_threaded else future
-
-    def _count_thread_job(self, future: asyncio.Future[Any]) -> asyncio.Future[Any]:
-        self._thread_job_count += 1
-        future.add_done_callback(self._on_thread_job_done)
+        if caller is not None and caller.f_globals.get("__package__") in THREADED_LIBRARIES:
+            self._queries[future] = self._virtual_selector.waited_s
+            future.add_done_callback(self._queries.pop)
         return future
 
     async def shutdown_default_executor(self, *timeout: float | None) -> None:
@@ -156,6 +173,7 @@ class VirtualSelector(selectors.DefaultSelector):
     def __init__(self, loop: AsyncioLoop) -> None:
         super().__init__()
         self._loop = loop
+        self.waited_s = 0.0  # The total real time of the waits in which nothing became ready.
 
     def select(self, timeout: float | None = None) -> Any:
         """Return the sockets that are ready. If the event loop has nothing to do, first let the simulation run.
@@ -170,4 +188,7 @@ class VirtualSelector(selectors.DefaultSelector):
         if ready or (timeout is not None and timeout <= 0):
             return ready
         deadline_s = math.inf if timeout is None else self._loop.time_s() + timeout
-        return super().select(self._loop.on_idle(deadline_s))
+        wait_s = self._loop.on_idle(deadline_s)
+        if not (ready := super().select(wait_s)):
+            self.waited_s += wait_s
+        return ready
