@@ -320,7 +320,7 @@ class BrokerUnavailable(TqError):
 
 
 class WaitTimeout(TqError):
-    """The task or bulk operation did not finish within the time that you waited. It has not been cancelled."""
+    """The task or bulk operation did not finish within the time that you waited. The timeout does not cancel it."""
 
     code = "WAIT_TIMEOUT"
     status = 409

@@ -70,6 +70,23 @@ def test_result_of_a_pending_task_times_out(app: App) -> None:
     assert handle.explain().why.startswith("pending")
 
 
+def test_a_cancellation_that_outlasts_its_wait_is_reported_as_continuing() -> None:
+    app = App()
+
+    @app.task
+    async def stubborn() -> None:
+        with trio.CancelScope(shield=True):
+            await trio.sleep(5)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = stubborn.submit()
+        broker.advance(1)
+        with pytest.raises(WaitTimeout, match="cancellation has been requested") as raised:
+            handle.cancel(wait=1)
+        assert raised.value.detail == {"state": "running"}
+
+
 def test_cancel(app: App, worker: Worker) -> None:
     handle = app.task(works).submit(3)
     assert handle.cancel() == "cancelled"
