@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Final
 
 import attrs
@@ -47,6 +47,11 @@ def deferring() -> Iterator[None]:
 def is_deferred() -> bool:
     """Return whether the caller is inside ``deferring``."""
     return _IS_DEFERRED.get()
+
+
+def call_isolated(hooks: Callable[[], TaskSpec]) -> TaskSpec:
+    """Call ``hooks``, and discard their changes to context variables."""
+    return copy_context().run(hooks)
 
 
 def note_trace_headers(names: Iterable[str]) -> None:

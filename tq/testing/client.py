@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from copy import copy
-from typing import Any, Unpack
+from typing import Any, Self, Unpack
 
 from tq.client.async_client import AsyncClient
 from tq.client.blocking_warning import is_in_async_handler
 from tq.client.filters import EventFilters
 from tq.client.ids import TaskId
+from tq.client.middleware import MiddlewareChain
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
@@ -32,10 +33,28 @@ class SimulatedClient(Client):
         self._runtime = runtime
         self._history = history
         self._has_own_key = options.get("api_key") is not None
+        self._copies: list[SimulatedClient] = []
         self.clock = runtime.clock
         super().__init__(
             runtime.addresses, clock=runtime.clock, random=runtime.random.fork(), name="tq-testing", **options
         )
+
+    def _with_middleware(self, chain: MiddlewareChain) -> Self:
+        """Return a copy with an app's middleware. A test's patches of this client's methods apply to the copy too."""
+        client = super()._with_middleware(chain)
+        vars(client).update(_copies=[])
+        self._copies.append(client)
+        return client
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        for client in self._copies if callable(getattr(type(self), name, None)) else ():
+            setattr(client, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        super().__delattr__(name)
+        for client in self._copies:
+            vars(client).pop(name, None)
 
     def _create_driver(self) -> None:
         """Create the simulated replacement for the component that performs the client's network I/O (the driver)."""

@@ -9,6 +9,7 @@ import attrs
 from tq import ClientMiddleware, Fatal
 
 TENANT = ContextVar("tenant", default="public")
+SPAN = ContextVar("span", default=None)
 
 
 class SendTenant(ClientMiddleware):
@@ -42,6 +43,21 @@ class Recorder(ClientMiddleware):
     def around(self, verb, steps):
         self.requests.append(verb)
         return steps
+
+
+class Spans(ClientMiddleware):
+    """Finds the state of `before_submit` again through both the spec's identity and a context variable."""
+
+    def __init__(self):
+        self.tokens, self.ended = {}, []
+
+    def before_submit(self, spec):
+        self.tokens[id(spec)] = SPAN.set(spec.type)
+        return spec
+
+    def after_submit(self, spec, submitted):
+        self.ended.append(SPAN.get())
+        SPAN.reset(self.tokens.pop(id(spec)))
 
 
 class RequestId(ClientMiddleware):

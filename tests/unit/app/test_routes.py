@@ -8,12 +8,13 @@ import itertools
 import logging
 import sqlite3
 from contextlib import closing, suppress
+from unittest.mock import patch
 
 import attrs
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
-from tests.unit.app.client_middleware import Recorder, SendTenant, tenant
+from tests.unit.app.client_middleware import SPAN, Recorder, SendTenant, Spans, tenant
 from tests.unit.contrib.outbox.fixtures import url
 from tq import (
     After,
@@ -33,6 +34,7 @@ from tq import (
     step,
 )
 from tq.client.middleware import MiddlewareChain
+from tq.contrib.django.connections import Connections
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.contrib.outbox import Relay, outbox
 from tq.testing import cluster, inline, memory_broker
@@ -327,7 +329,12 @@ def test_a_hook_is_shown_the_headers_of_its_task():
 
 @pytest.mark.parametrize(
     ("name", "middleware", "is_reported"),
-    [("tenant", [UseTenant()], True), ("tenant", [TracingWorker()], False), ("traceparent", [UseTenant()], False)],
+    [
+        ("tenant", [UseTenant()], True),
+        ("tenant", [TracingWorker()], False),
+        ("tenant", [Connections()], False),
+        ("traceparent", [UseTenant()], False),
+    ],
 )
 def test_a_batch_with_mixed_headers_is_reported(caplog, name, middleware, is_reported):
     app = App(worker_middleware=middleware)
@@ -341,6 +348,33 @@ def test_a_batch_with_mixed_headers_is_reported(caplog, name, middleware, is_rep
         handles = [index.options(headers={name: value}).submit("document") for value in "ab"]
         assert [handle.result() for handle in handles] == [2, 2]
     assert (f"different headers ({name})" in caplog.text) == is_reported
+
+
+def test_a_compensation_leaves_no_context_variable_that_only_after_submit_resets():
+    app = App(edition=2027, middleware=[spans := Spans()])
+    release = app.task(name="release")(lambda: None)
+    book = app.task(name="book")(lambda: None)
+
+    @app.durable_task(name="trip")
+    def trip() -> str | None:
+        book.options(undo=release).submit()
+        return SPAN.get()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert trip.submit().result() is None
+    assert spans.ended == ["trip", "book"]
+
+
+@pytest.mark.no_keys(reason="the app must use the client that the test patches")
+def test_a_patch_of_the_brokers_client_applies_to_an_app_with_middleware():
+    app = App(middleware=[SendTenant()])
+    task = app.task(name="task")(lambda: None)
+    with memory_broker() as broker:
+        broker.use(app)
+        with patch.object(broker.client, "submit_spec", side_effect=OSError), pytest.raises(OSError):
+            task.submit()
+        assert broker.client.get(task.submit().id).headers == {"tenant": "public"}
 
 
 def test_volatile_headers_must_not_be_one_string():
