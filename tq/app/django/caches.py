@@ -74,7 +74,9 @@ def borrow_caches() -> Iterator[None]:
 def _close(cache: Any) -> bool:
     """Close a cache, as Django does after each request, and return whether that succeeded."""
     try:
-        cache.close()
+        # The `close` of django-redis can only disconnect a pool that the process's other attempts are using too.
+        if getattr(cache.close, "__module__", None) != "django_redis.cache":
+            cache.close()
     except Exception as error:  # noqa: BLE001  # The backend's error must not replace the task's outcome.
         name = type(cache).__qualname__
         _CLOSE_FAILURES.warn(name, "tq: cannot close the cache %s, so it is discarded: %r", name, error)

@@ -148,6 +148,13 @@ def test_values_that_a_cache_keeps_until_it_is_closed_do_not_reach_the_next_atte
         assert [Context().run(Connections().around, create_context(1), use) for _ in range(2)] == [1, 1]
 
 
+def test_the_shared_pool_of_django_redis_is_not_disconnected(monkeypatch):
+    monkeypatch.setattr(BufferingCache.close, "__module__", "django_redis.cache")
+    with override_settings(CACHES={"default": {"BACKEND": f"{__name__}.BufferingCache"}}):
+        Context().run(Connections().around, create_context(1), lambda: caches["default"].buffer.append(1))
+        assert Context().run(Connections().around, create_context(2), lambda: caches["default"].buffer[:]) == [1]
+
+
 def leave_transaction_open():
     transaction.atomic().__enter__()
 
