@@ -38,6 +38,8 @@ class Edition:
 
     compensation_attempts: int | None = None
     """The attempts of a compensation that has no retry policy. None leaves them to the queue and the broker."""
+    runs_middleware_before_commit: bool = False
+    """Whether Django's ``enqueue`` and ``on_commit`` run ``before_submit`` at the call, instead of after the commit."""
     tests_run_client_middleware: bool = False
     """Whether test brokers run client middleware in full, instead of applying only its headers."""
     dev_relays_outbox: bool = False
@@ -67,6 +69,7 @@ EDITIONS: Final[Mapping[int, Edition]] = MappingProxyType(
             enqueue_on_commit=True,
             submit_on_commit=True,
             compensation_attempts=25,  # An immediate compensation must outlast the outage that failed its task.
+            runs_middleware_before_commit=True,
             tests_run_client_middleware=True,
             dev_relays_outbox=True,
             resumes_returned_workflows=True,

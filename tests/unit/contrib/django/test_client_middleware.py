@@ -3,15 +3,15 @@
 from contextlib import contextmanager
 
 import pytest
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 from django.test import override_settings
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.unit.app.client_middleware import TENANT, Recorder, RequestId, SendTenant, tenant
+from tests.unit.app.client_middleware import SPAN, TENANT, Recorder, RequestId, SendTenant, Spans, tenant
 from tests.unit.contrib.django_site import BACKEND, TASKS
-from tq import App, ClientMiddleware, Fatal
+from tq import App, ClientMiddleware, Fatal, InvalidState
 from tq.contrib.django import app, on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.opentelemetry import TracingClient
@@ -44,15 +44,57 @@ def site(*middleware, **options):
 
 @pytest.mark.parametrize("edition", [2026, 2027])
 @pytest.mark.parametrize("route", ROUTES)
-def test_middleware_runs_once_at_the_call(route, edition):
+def test_middleware_runs_once_in_the_context_of_the_call(route, edition):
     recorder = Recorder()
     with site(SendTenant(), recorder, edition=edition) as broker:
         with transaction.atomic():
             with tenant("acme"):
                 ROUTES[route]()
-            assert (len(recorder.before), broker.client.list().tasks) == (1, [])
+            has_run = edition == 2027 or route == "submit_on_commit"
+            assert (len(recorder.before), broker.client.list().tasks) == (has_run, [])
         (task,) = broker.client.list().tasks
         assert (broker.client.get(task.id).headers["tenant"], len(recorder.before)) == ("acme", 1)
+
+
+def test_after_submit_finds_the_state_of_its_own_before_submit():
+    with site(SendTenant(), spans := Spans(), edition=2027):
+        with transaction.atomic():
+            on_commit(report).submit()
+            invoice.enqueue()
+            assert SPAN.get() is None
+        assert (spans.ended, spans.tokens, SPAN.get()) == ([report.name, invoice.module_path], {}, None)
+
+
+@pytest.mark.parametrize("route", ["enqueue", "on_commit"])
+def test_without_the_edition_middleware_sees_no_open_transaction_and_no_call_that_rolls_back(route):
+    seen = []
+
+    class Meter(ClientMiddleware):
+        def before_submit(self, spec):
+            seen.append((TENANT.get(), connection.in_atomic_block))
+            return spec
+
+    with site(Meter(), edition=2026):
+        for is_rolled_back in (True, False):
+            with transaction.atomic():
+                with tenant("acme"):
+                    ROUTES[route]()
+                ROUTES[route]()
+                transaction.set_rollback(is_rolled_back)
+    assert seen == [("acme", False), ("public", False)]
+
+
+@pytest.mark.parametrize("edition", [2026, 2027])
+def test_a_context_variable_of_an_unpaired_hook_stays_with_the_caller(edition):
+    class Correlation(ClientMiddleware):
+        def before_submit(self, spec):
+            TENANT.set(TENANT.get() + "!")
+            return spec
+
+    with site(Correlation(), edition=edition), tenant("acme"):
+        with transaction.atomic():
+            on_commit(report).submit()
+        assert TENANT.get() == "acme!"
 
 
 def test_a_rejection_is_raised_after_the_commit():
@@ -67,6 +109,16 @@ def test_a_rejection_is_raised_after_the_commit():
         with pytest.raises(Fatal):
             view()
         assert (committed, broker.client.list().tasks) == ([True], [])
+
+
+def test_a_database_error_in_middleware_does_not_roll_back_silently():
+    class Failing(ClientMiddleware):
+        def before_submit(self, spec):
+            with transaction.atomic(savepoint=False):  # `Model.save` marks the transaction in the same way.
+                raise IntegrityError
+
+    with site(Failing(), edition=2027), pytest.raises(InvalidState, match="broken"), transaction.atomic():
+        on_commit(report).submit()
 
 
 class Guard(ClientMiddleware):
