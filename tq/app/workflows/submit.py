@@ -110,7 +110,10 @@ def submit_nodes(
                     yield from _cancel_partial_submission(app, nodes, ids, sent_indexes)
                 raise
             new_group_ids = [ids[index] for index in batch.groups if index not in created_groups]
-            if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new_group_ids)):
+            # A conflict with another task's key proves nothing about this batch, even if that task is in the workflow.
+            if not isinstance(error, Conflict) or ("id" in error.detail and not batch.has_taken_id):
+                raise
+            if not (yield from is_duplicate(error, new_group_ids)):
                 raise
             # An earlier run of the durable task has already submitted this batch.
             batch_outcomes = batch.as_duplicates()
@@ -166,6 +169,7 @@ class _Batch:
         self._created_groups = created_groups  # The indexes of the groups that already exist on the broker.
         self._extended_group: int | None = None  # The existing group that this batch adds members to.
         self._payload_bytes = 0
+        self.has_taken_id = False  # Whether the broker has rejected a task because of an existing one with its ID.
         self.node_indexes: list[int] = []  # The nodes in this batch.
         self.specs: dict[int, TaskSpec] = {}  # The tasks in this batch, by node index.
         # By the group's node index, the IDs that this batch adds: members whose results are collected, and intermediate
@@ -243,6 +247,10 @@ class _Batch:
         try:
             items = yield from duplicates.submit_batch(app, list(self.specs.values()), calls, send, may_omit=is_alone)
         except BatchRefused as error:
+            self.has_taken_id = any(
+                item.outcome == "conflict" and item.raw_id == to_bytes("id", self._ids[index])
+                for index, item in zip(self.specs, error.items, strict=False)
+            )
             raise self._rejection_cause(error) from error
         return dict(zip([*self.specs, *self.groups], items, strict=True))
 

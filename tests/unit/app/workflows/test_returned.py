@@ -254,3 +254,19 @@ def test_manual_retry_replaces_an_abandoned_group():
         rig.broker.advance(3 * 3600)
         handle.retry()
         assert handle.result() == USERS
+
+
+@pytest.mark.parametrize("declare", ["task", "durable_task"])
+@pytest.mark.parametrize("first_user", [0, 4])  # The key's first call is in an earlier batch or in the same one.
+def test_key_that_is_reused_for_another_call_fails_the_task(declare, first_user):
+    app = App(edition=2027)
+    send = app.task(name="send")(lambda user: user)
+
+    @getattr(app, declare)(name="plan", retry=Retry(max_attempts=1))
+    def plan():
+        return group(send.options(idempotency_key=str(first_user if u == 5 else u)).task(u) for u in USERS)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        with pytest.raises(TaskFailed, match="Conflict"):
+            plan.submit().result()
