@@ -25,6 +25,7 @@ from tq.app.durable.undo_arguments import warn_if_misplaced
 from tq.app.effects import arun_effects, run_effects
 from tq.app.interfaces import codecs_of
 from tq.app.limit import Limit, reject_once
+from tq.app.options import check_undo
 from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
@@ -435,7 +436,7 @@ def step(
 
     Raises:
         InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and
-            neither ``name`` nor ``key`` was given. Or ``retry``, ``timeout`` or ``limits`` is invalid.
+            neither ``name`` nor ``key`` was given. Or ``undo``, ``retry``, ``timeout`` or ``limits`` is invalid.
 
     Example:
         ```python
@@ -449,6 +450,7 @@ def step(
             send_receipt(order, receipt)  # if this raises, the retry reuses the stored receipt
         ```
     """
+    check_undo(undo)
 
     def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
         step_class = AsyncStep if is_async_callable(function) else Step

@@ -356,3 +356,10 @@ def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded,
             trip.submit()
             broker.advance(10)
     assert statuses == [status]
+
+
+@pytest.mark.parametrize("undo", [print, charge, "refund"], ids=["function", "step", "name"])
+@pytest.mark.parametrize("declare", [step, sell.options], ids=["of a step", "of a child"])
+def test_undo_that_is_not_a_task_is_rejected_at_once(declare, undo):
+    with pytest.raises(InvalidRequest, match=r"@app\.task"):
+        declare(undo=undo)
