@@ -98,6 +98,8 @@ class HandoffLoop(ABC):
         # The channel is the handler's link to the broker. Wrap it, so that its response callbacks run on this loop.
         if attempt.context.channel is not None:
             attempt.context.channel = PostingChannel(attempt.context.channel, self.post)
+        context = attempt.context
+        context.side_state.virtual_sleep = lambda seconds: self.runtime.drive(lambda: context.cancelled, seconds)
         attempt = self._with_error_recording(attempt)
         self._pending_calls.append(lambda: self._start(attempt))
 

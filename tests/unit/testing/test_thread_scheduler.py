@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 
-from tq import App, InvalidState, Retry, TaskFailed
+from tq import App, InvalidState, Retry, TaskFailed, step
 from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thread_scheduler
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]  # A failure here would hang forever.
@@ -255,3 +255,23 @@ def test_wakeup_from_an_exited_thread_is_received() -> None:
 
     with inline(app):
         assert starts.submit().result() == 2
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_step_in_a_coroutines_thread_backs_off_in_virtual_time(runtime):
+    app, times = App(runtime=runtime), []
+
+    @step(name="hold", retry=Retry(max_attempts=3, backoff_base=1, factor=1, jitter=0))
+    def hold() -> None:
+        times.append(broker.now)
+        if len(times) < 3:
+            raise ConnectionError
+
+    @app.durable_task(name="book")
+    async def book() -> None:
+        await (trio.to_thread.run_sync if runtime == "trio" else asyncio.to_thread)(hold)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        book.submit().result()
+    assert [round((time - times[0]).total_seconds()) for time in times] == [0, 1, 2]

@@ -58,8 +58,9 @@ class Alarm:
         In a coroutine, ``ring`` ends the sleep early, and None means no time limit. In a thread, only the task's
         cancellation ends it early, and None means no sleep at all.
         """
-        block = partial(step_log.context.wait_cancelled, seconds or 0)
-        if seconds and step_log.context.side_state.has_virtual_clock:
+        side_state = step_log.context.side_state
+        block = partial(side_state.virtual_sleep or step_log.context.wait_cancelled, seconds or 0)
+        if seconds and side_state.has_virtual_clock:
             return Effect(block, partial(self._advance_clock, block))
         return Effect(block, partial(self._asleep, seconds))
 
