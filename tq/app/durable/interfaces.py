@@ -47,6 +47,7 @@ class WorkflowInterface(Protocol[H_co]):
     """Task calls that have not been submitted yet. ``Workflow`` documents the members."""
 
     nodes: Nodes
+    _outstanding_in: tuple[bytes, int] | None
 
     @property
     def app(self) -> AppInterface: ...

@@ -95,6 +95,8 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
     """
 
     _attribute_hints = WORKFLOW_HINTS
+    # The ID and fence of the durable task's run that has submitted this object, until awaiting it returns the outcome.
+    _outstanding_in: tuple[bytes, int] | None = None
 
     def __init__(self, nodes: Nodes) -> None:
         # Each node is one task call or group. Nodes refer to each other by their index in this tuple.
@@ -232,6 +234,8 @@ class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
 
         Inside a task, this is a durable wait. A long wait suspends the calling task and frees its worker slot, and a
         replay does not submit the workflow again. This method also raises the exceptions of ``submit``.
+
+        Each call is a new submission. To wait more than once, call ``asubmit`` and wait for the returned handle.
 
         Args:
             timeout: The maximum time to wait, in seconds. By default, there is no limit.
