@@ -296,3 +296,25 @@ def test_a_database_query_does_not_rename_the_event(init: Init, own_name: str | 
         fail.submit()
         broker.run_until_done()
     assert [event["transaction"] for event in events] == [own_name or fail.name]
+
+
+@pytest.mark.parametrize(
+    ("error", "retried", "expected"),
+    [
+        (ValueError(), False, ["ValueError 3"]),
+        (ValueError(), True, ["ValueError 1", "ValueError 2", "ValueError 3"]),
+        (Retry.after(100), False, ["tq.verdicts.RetryAfter 1"]),
+    ],
+)
+def test_failure_is_reported_if_the_deadline_passes_during_its_backoff(reported, error, retried, expected):
+    app = App(worker_middleware=[SentryWorker(retried=retried)])
+
+    @app.task(name="sms", retry=Retry(max_attempts=25, backoff_base=2, factor=2, jitter=0.1), deadline=10)
+    def sms() -> None:
+        raise error
+
+    with memory_broker() as broker:
+        broker.run(app)
+        with pytest.raises(TaskFailed):
+            sms.submit().result()
+    assert reported == expected

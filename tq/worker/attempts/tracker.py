@@ -436,7 +436,9 @@ class AttemptTracker:
             context.charges = AttemptCharges.from_grant(context, [*(grant.limits or GrantedLimits().to_wire()), *keys])
         elif grant.limits is not None:
             context.charges = AttemptCharges.from_grant(context, grant.limits)
-        return RunningAttempt(spec.id, fence, spec.payload, handler, context)
+        attempt = RunningAttempt(spec.id, fence, spec.payload, handler, context)
+        attempt.retry = spec.retry
+        return attempt
 
     # ---- finished handlers ----------------------------------------------------------------------------
 
@@ -616,7 +618,8 @@ class AttemptTracker:
     def notify_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Pass a failed attempt's error to the ``on_failure`` callback, with whether the task will be retried."""
         will_retry = final_attempt.will_retry(attempt, failure)
-        self._notify(attempt, failure.error.type, failure.error.message, will_retry=will_retry)
+        error = failure.error
+        self._notify(attempt, error.type, error.message, will_retry=will_retry, after_ms=failure.retry_after_ms)
 
     def _notify_stopped(self, attempt: RunningAttempt) -> None:
         """Pass a timeout, a missed deadline, a cancellation or a lost lease to ``on_failure``."""
@@ -630,15 +633,20 @@ class AttemptTracker:
         elif attempt.stop_reason is StopReason.LOST:
             self._notify(attempt, INTERRUPTED, attempt.stop_reason.value, will_retry=None)
 
-    def _notify(self, attempt: RunningAttempt, type_: str, message: str, *, will_retry: bool | None) -> None:
+    def _notify(
+        self, attempt: RunningAttempt, type_: str, message: str, *, will_retry: bool | None, after_ms: int | None = None
+    ) -> None:
         """Pass a failed attempt to the ``on_failure`` callback, through which error-reporting middleware learns of it.
 
         ``type_`` and ``message`` describe the error. ``will_retry`` is None if it is unknown whether the task runs
-        again.
+        again. ``after_ms`` is the delay before the retry, if the handler chose one.
         """
         if self.on_failure is not None:
             duration_ms = self._clock.monotonic_ms() - attempt.started_ms
-            self.on_failure(Failure(attempt.context, attempt.payload, type_, message, will_retry, duration_ms))
+            is_late = bool(will_retry) and final_attempt.may_miss_deadline(
+                attempt, after_ms, self._clock.wall_ms() / 1000
+            )
+            self.on_failure(Failure(attempt.context, attempt.payload, type_, message, will_retry, duration_ms, is_late))
 
     def _postpone_mismatch(self, attempt: RunningAttempt, body: Any) -> AttemptOutcome:
         """Return the outcome for a task whose arguments do not match this version of its function.
