@@ -99,6 +99,7 @@ class Parameters:
         for name in self.required:
             if name not in bound:
                 hint = _METHOD_HINT if self.positional[:1] == ["self"] else self.decorator_hint
+                hint = hint or (_CONTEXT_HINT if self.positional[:1] == ["ctx"] else "")
                 raise self._error(name, f"is missing argument {name!r}{hint}")
         return bound
 
@@ -241,6 +242,7 @@ class Parameters:
 _METHOD_HINT: Final = (
     ". Its first parameter is 'self', but a method cannot be a task. Use a function or a static method."
 )
+_CONTEXT_HINT: Final = ". tq passes no context as 'ctx'. Use `tq.current()`, or `resource()` for a dependency."
 _DECORATOR_HINT: Final = (
     ". If a decorator supplies this argument, tq still expects it from the caller. Instead, give the parameter the "
     "default `resource()` and register its value with `@app.resource`, or set `__signature__` on the wrapper."

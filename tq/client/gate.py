@@ -22,6 +22,7 @@ from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.system import Clock
 
 _SPEC_RULE = 'must be a TaskSpec, for example `TaskSpec("echo", b"hello")`'
+_KEY_HINT = ". To deduplicate by another string, use `idempotency_key`"
 
 
 class Admitted(NamedTuple):
@@ -53,7 +54,7 @@ class Gate:
             raise InvalidRequest.of("spec", spec, _SPEC_RULE)
         if self.middleware is not None:
             spec = self.middleware.before(spec)
-        id = ids.take(1)[0].to_bytes(limits.ID_BYTES, "big") if spec.id is None else to_bytes("id", spec.id)
+        id = ids.take(1)[0].to_bytes(limits.ID_BYTES, "big") if spec.id is None else to_bytes("id", spec.id, _KEY_HINT)
         return spec, id, self._encode(spec, id)
 
     def admit_batch(self, specs: list[TaskSpec], ids: IdGenerator | KeyedIdGenerator) -> Admitted:
@@ -68,7 +69,7 @@ class Gate:
             id, raw = number.to_bytes(limits.ID_BYTES, "big"), b""
             try:
                 if spec.id is not None:
-                    id = to_bytes("id", spec.id)
+                    id = to_bytes("id", spec.id, _KEY_HINT)
                 raw = self._encode(spec, id)
             except InvalidRequest as error:
                 batch.rejections[len(batch.ids)] = Submitted(id, "invalid", None, error)

@@ -104,8 +104,8 @@ class KeyedIdGenerator:
         return uuid.UUID(bytes=sha256(b"%d %s" % (number, self._key)).digest()[:16], version=5).int
 
 
-def to_bytes(field: str, value: TaskId) -> bytes:
-    """Convert an ID to its 16 bytes. Raises ``InvalidRequest`` for the argument named ``field``."""
+def to_bytes(field: str, value: TaskId, hint: str = "") -> bytes:
+    """Convert an ID to its 16 bytes. Raises ``InvalidRequest`` for the argument ``field``, ending in ``hint``."""
     if value.__class__ is str:
         try:
             return uuid.UUID(value).bytes
@@ -115,7 +115,7 @@ def to_bytes(field: str, value: TaskId) -> bytes:
         return value.bytes
     elif isinstance(value, (bytes, bytearray, memoryview)) and len(value) == 16:
         return bytes(value)
-    hint = ". Pass the object's `.id`" if hasattr(value, "id") else ""
+    hint = ". Pass the object's `.id`" if hasattr(value, "id") else hint
     raise InvalidRequest.of(field, value, f"must be a UUID: a string, 16 bytes or a uuid.UUID{hint}", type="uuid")
 
 

@@ -50,6 +50,12 @@ OPTION_HINTS: Final = {
     "base": "`App(worker_middleware=...)`",
     "acks_late": _ALWAYS_ON,
     "reject_on_worker_lost": _ALWAYS_ON,
+    "max_tries": SUBMIT_HINTS["max_retries"],
+    "_job_id": "`idempotency_key=KEY` when you submit",
+    "_queue_name": "`queue=`",
+    "_defer_by": SUBMIT_HINTS["countdown"],
+    "_defer_until": SUBMIT_HINTS["eta"],
+    "_expires": SUBMIT_HINTS["expires"],
 }
 
 RETRY_HINTS: Final = {

@@ -116,6 +116,7 @@ def test_cancellation_cascades_to_the_workflow(broker: MemoryBroker) -> None:
     broker.advance(1)
     assert handle.cancel() == "cancelled"
     assert {task.state for task in app.client.list().tasks} == {"cancelled"}, "what it has returned, too"
+    assert "before it started" not in handle.explain().why
 
 
 def test_workflow_runs_within_the_tasks_order_key(broker: MemoryBroker) -> None:
