@@ -56,7 +56,7 @@ def is_in_log_handler() -> bool:
     )
 
 
-def warn_from_io_loop(logger: UnrecordedLogger, message: str, *args: object) -> None:
+def warn_from_io_loop(logger: logging.Logger | UnrecordedLogger, message: str, *args: object) -> None:
     """Log a warning from the thread or event loop that serves a connection.
 
     The handlers run in a new thread, because one may need that connection, or be locked by a caller that needs it.
