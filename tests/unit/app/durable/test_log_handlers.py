@@ -1,5 +1,6 @@
 """A log handler may submit a task for one of tq's own lines, although a replay does not log that line again."""
 
+import json
 import logging
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -7,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tq import App, sleep
-from tq.testing import memory_broker, warning_log
+from tq.testing import assert_replays, memory_broker, warning_log
 from tq.util import submission_log
 from tq.util.warn_once import OnceLogger
 from tq.worker.logger import get_log
@@ -76,6 +77,21 @@ def test_the_record_that_an_earlier_release_made_for_a_line_is_matched(app, monk
 )
 def test_a_line_of_every_run_is_submitted_once(app, get_logger):
     assert run(app, lambda _: get_logger().warning("text")) == "completed"
+    assert app.alerts == ["text"]
+
+
+def test_a_dry_run_submits_nothing_for_a_line(app, tmp_path):
+    @app.durable_task(name="job")
+    def job() -> None:
+        LINES["once"]()
+        sleep(3_600)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(60)
+        (path := tmp_path / "history.json").write_text(json.dumps(broker.client.export_history(handle.id)))
+    assert_replays(app, path)
     assert app.alerts == ["text"]
 
 
