@@ -707,9 +707,13 @@ def _pack_run_frame(attempt: RunningAttempt, kind: int = pipe_protocol.RUN) -> b
 def _pack_history(log: StepLog) -> list[Any] | None:
     """Return a child's step history. All children share one allowance for idle tries, so it is reserved in advance."""
     fields, channel = log.grant_fields, log.context.channel
-    if fields and log.was_paused and channel and not channel.allow_idle_try(log.context, 2 * log.stall_timeout_ms):
-        return [*fields, pipe_protocol.MUST_NOT_IDLE]
-    return fields
+    if not (fields and log.was_paused and channel):
+        return fields
+    idle_ms = 2 * log.stall_timeout_ms
+    # The child does not know the attempt's timeout, so it must not start a wait that could reach it.
+    has_time = log.pause_by_ms is None or log.now_ms + idle_ms < log.pause_by_ms
+    may_idle = has_time and channel.allow_idle_try(log.context, idle_ms)
+    return fields if may_idle else [*fields, pipe_protocol.MUST_NOT_IDLE]
 
 
 def _describe_exit(code: int) -> str:

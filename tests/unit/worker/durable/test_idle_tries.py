@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from tests.unit.app.durable.deployment import Deployment, concurrently, work
-from tq import App, sleep, step
+from tq import App, Retry, sleep, step
 from tq.testing import memory_broker
 from tq.worker.durable.idle_tries import IdleTries
 
@@ -134,3 +134,37 @@ def test_paused_tasks_do_not_starve_a_healthy_task() -> None:
             reboot.submit().result(timeout=5)
             broker.advance(30)
         assert all(handle.status().divergence for handle in handles)
+
+
+@pytest.mark.parametrize("timeout", [3, 30, 120])
+def test_paused_task_with_a_timeout_uses_no_attempts(timeout):
+    calls = []
+
+    def release(step_name):
+        app = App(edition=2027)
+
+        @step(name=step_name)
+        async def hold() -> None:
+            calls.append(step_name)
+
+        @app.durable_task(name="book", timeout=timeout, retry=Retry(max_attempts=1))
+        async def book() -> str:
+            await hold()
+            await sleep(60)
+            return "booked"
+
+        return app, book
+
+    (old, book), (new, _book) = release("hold"), release("renamed")
+    with memory_broker() as broker:
+        broker.use(old)
+        worker = broker.worker(old)
+        handle = book.submit()
+        broker.advance(20)
+        worker.stop()
+        worker = broker.worker(new)
+        broker.advance(900)
+        worker.stop()
+        broker.worker(old)
+        broker.advance(1000)
+        assert (handle.result(), calls) == ("booked", ["hold"])
