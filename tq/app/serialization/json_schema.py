@@ -13,7 +13,8 @@ import typing
 from typing import Any, Final, get_args, get_origin
 
 from tq.app.serialization.converters import NONE
-from tq.app.serialization.json_values import find_problem
+from tq.app.serialization.json_values import ConversionError, find_problem
+from tq.app.serialization.pydantic_models import has_fixed_fields
 from tq.app.serialization.resolve_field_types import field_types
 from tq.app.serialization.typed_json import is_record, record_fields, unwrap_hint
 from tq.app.serialization.unions import is_union, union_members
@@ -50,6 +51,8 @@ def build_schema(hint: Any, depth: int = DEPTH_MAX) -> Schema:
     if issubclass(cls, enum.Enum):
         # A member is written by name if JSON cannot represent its value.
         return _enum_schema([member.name if find_problem(member.value) else member.value for member in cls])
+    if has_fixed_fields(cls):
+        return _model_schema(cls, depth)
     if is_record(cls):
         # Only the fields that the constructor accepts are listed.
         fields = [
@@ -77,3 +80,18 @@ def _object_schema(hint: Any, fields: list[tuple[str, bool]], depth: int) -> Sch
         "properties": {name: build_schema(types.get(name, Any), depth - 1) for name, _ in fields},
         "required": [name for name, is_required in fields if is_required],
     }
+
+
+def _model_schema(cls: Any, depth: int) -> Schema:
+    """Return the schema of a Pydantic model. A field with an alias has several valid names, so none is required."""
+    properties, required = {}, []
+    for name, field in cls.model_fields.items():
+        alias = field.validation_alias
+        try:
+            schema = build_schema(field.annotation, depth - 1)
+        except ConversionError:  # Pydantic can resolve names that tq cannot.
+            schema = {}
+        properties[alias if isinstance(alias, str) else name] = schema
+        if alias is None and field.serialization_alias is None and field.is_required():
+            required.append(name)
+    return {"type": "object", "properties": properties, "required": required}

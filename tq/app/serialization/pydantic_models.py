@@ -29,6 +29,26 @@ def is_model(cls: Any) -> bool:
     )
 
 
+def has_fixed_fields(cls: Any) -> bool:
+    """Return whether ``cls`` is a model whose fields describe all the JSON that it accepts."""
+    if (
+        not is_model(cls)
+        or not cls.__pydantic_complete__
+        or cls.__pydantic_root_model__
+        or cls.__pydantic_custom_init__
+    ):
+        return False
+    has_own_schema = any(
+        "__get_pydantic_core_schema__" in vars(base)
+        for base in cls.__mro__
+        if base is not sys.modules["pydantic"].BaseModel
+    )
+    decorators = cls.__pydantic_decorators__
+    validators = [*decorators.model_validators.values(), *decorators.root_validators.values()]
+    converts_input = any(validator.info.mode != "after" for validator in validators)
+    return not (has_own_schema or converts_input or cls.model_config.get("extra") == "allow")
+
+
 def root_model_type(cls: Any) -> Any:
     """Return the type that a ``RootModel`` wraps, or None if ``cls`` is not a root model."""
     return (

@@ -7,6 +7,7 @@ import enum
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import pydantic
 import pytest
 
 from tq.app.serialization.json_schema import build_schema
@@ -51,3 +52,31 @@ def test_record_schema_lists_fields_and_allows_recursion() -> None:
     assert schema["properties"]["signature"] == TEXT
     assert schema["properties"]["at"]["anyOf"][0] == {"type": "string", "format": "date"}
     assert schema["properties"]["parts"]["items"]["properties"]["parts"]["items"]["properties"]["parts"] == {}
+
+
+def test_model_schema_requires_only_fields_with_a_single_name() -> None:
+    class Decision(pydantic.BaseModel):
+        approved: bool
+        agent_name: str = pydantic.Field(alias="agentName")
+        note: str = ""
+
+    properties = {"approved": {"type": "boolean"}, "agentName": TEXT, "note": TEXT}
+    assert build_schema(Decision) == {"type": "object", "properties": properties, "required": ["approved"]}
+
+
+class Converting(pydantic.BaseModel):
+    approved: bool
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def from_bool(cls, value: Any) -> Any:
+        return {"approved": value} if isinstance(value, bool) else value
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    approved: bool
+
+
+@pytest.mark.parametrize("model", [Converting, Open, pydantic.RootModel[bool]])
+def test_model_that_accepts_more_than_its_fields_has_no_schema(model: Any) -> None:
+    assert build_schema(model) == {}
