@@ -68,8 +68,11 @@ class DeclaredOptions:
         spec = _UNSET._replace(queue=queue, priority=priority)
         return all(_has(spec, option) for option in self._fixed)
 
-    def fill(self, spec: Spec, raw: bytes, *, may_redirect: bool) -> bytes:
-        """Return an encoded task with its omitted options filled in, or ``raw`` itself. Raises ``InvalidRequest``."""
+    def fill(self, spec: Spec, raw: bytes, *, may_redirect: bool, wait_ms: int = 0) -> bytes:
+        """Return an encoded task with its omitted options filled in, or ``raw`` itself. Raises ``InvalidRequest``.
+
+        A time limit that would end within ``wait_ms`` is extended by that time, because the task could never start.
+        """
         explicit, numbers = explicit_options(spec), options_of(raw)
         if unknown := sorted(explicit - PUBLISHED.keys()):
             raise InvalidRequest.of(f"headers.{EXPLICIT_HEADER}", unknown[0], f"can list only {', '.join(PUBLISHED)}")
@@ -77,6 +80,9 @@ class DeclaredOptions:
             explicit.add("queue")
         omitted = [option for option in self._fixed if option not in explicit and not _has(spec, option, numbers)]
         changes: dict[str, Any] = {name: getattr(self.spec, name) for option in omitted for name in PUBLISHED[option]}
+        for name in ("expires_in_ms", "deadline_ms"):
+            if 0 < (changes.get(name) or 0) <= wait_ms:
+                changes[name] = min(changes[name] + wait_ms, limits.DURATION_MS_MAX)
         for option in WORKER_KEYS:  # A submitted key without a concurrency or rate gets the declared one.
             key, value = getattr(spec, option) or (None, None)
             if key and not value and option not in explicit and (pair := self.with_value(option, key)) != (key, value):

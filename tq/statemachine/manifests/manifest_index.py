@@ -87,13 +87,13 @@ class ManifestIndex:
         }
         return sorted(found.difference(types))
 
-    def fill(self, spec: Spec, raw: bytes) -> bytes:
+    def fill(self, spec: Spec, raw: bytes, wait_ms: int = 0) -> bytes:
         """Return an encoded task with the published options that it omits, or ``raw`` itself. Raises ``TqError``."""
         version = self.find(spec.type, spec.queue) if spec.type in self.published and not spec.promise else None
         if version is None or spec.type not in version.options:
             return raw
         options = version.options[spec.type]
-        return options.fill(spec, raw, may_redirect=options.spec.queue in version.scope)
+        return options.fill(spec, raw, may_redirect=options.spec.queue in version.scope, wait_ms=wait_ms)
 
     def preview(self, raw: bytes) -> bytes:
         """Return an encoded task as it would be accepted now. One that would be rejected is returned unchanged."""

@@ -50,7 +50,7 @@ from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.dropped_work import Drop
 from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits, task_limits
-from tq.statemachine.log_formats import MANIFESTS_FORMAT, SMALL_SLICES_FORMAT
+from tq.statemachine.log_formats import MANIFESTS_FORMAT, PUBLISHED_LIMITS_FORMAT, SMALL_SLICES_FORMAT
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import debounce, repeats, tombstones, unique_ttl
@@ -399,7 +399,7 @@ def _fill_options(
             continue
         if spec.type in ctx.manifests.published:
             try:
-                filled[position] = ctx.manifests.fill(spec, raw)
+                filled[position] = ctx.manifests.fill(spec, raw, _requested_wait_ms(ctx, spec))
             except InvalidRequest as error:
                 parsed[position] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
         if filled[position] is not raw:
@@ -408,6 +408,13 @@ def _fill_options(
         if filled[position] is not raw or (spec.headers and _has_explicit_header(ctx, spec)):
             batch.originals.setdefault(filled[position], without_explicit(spec))
     return filled
+
+
+def _requested_wait_ms(ctx: ApplyContext, spec: Spec) -> int:
+    """Return the delay that a published time limit must outlast."""
+    if ctx.state_format < PUBLISHED_LIMITS_FORMAT:
+        return 0
+    return spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms - ctx.time_ms
 
 
 def _as_submitted(batch: _AcceptedBatch, spec: Spec, raw: bytes) -> Spec:

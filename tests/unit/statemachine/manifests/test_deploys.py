@@ -10,8 +10,10 @@ from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.named_limits import LimitUse, Settlement
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.log_formats import PUBLISHED_LIMITS_FORMAT
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
+from tq.statemachine.settings import Settings
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -41,6 +43,30 @@ def test_newest_connected_version_applies_and_the_last_one_persists():
     assert timeout_of(d) == 1
     d.execute(c.SessionsEnd([SESSION, THIRD]))
     assert (timeout_of(d), len(d.machine.manifests.versions)) == (1, 1)
+
+
+@pytest.mark.parametrize(("option", "end"), [("expires_in_ms", "expires_ms"), ("deadline_ms", "deadline_ms")])
+@pytest.mark.parametrize("is_absolute", [False, True])
+@pytest.mark.parametrize(
+    ("format_", "wait_ms", "own_ms", "expected_ms"),
+    [
+        (PUBLISHED_LIMITS_FORMAT, 7000, None, 12_000),
+        (PUBLISHED_LIMITS_FORMAT, 5000, None, 10_000),
+        (PUBLISHED_LIMITS_FORMAT, 3000, None, 5000),
+        (PUBLISHED_LIMITS_FORMAT, 7000, 6000, 6000),
+        (PUBLISHED_LIMITS_FORMAT, limits.DURATION_MS_MAX - 1, None, limits.DURATION_MS_MAX),
+        (PUBLISHED_LIMITS_FORMAT - 1, 7000, None, 5000),
+    ],
+)
+def test_published_time_limit_outlasts_the_submitted_delay(
+    option, end, is_absolute, format_, wait_ms, own_ms, expected_ms
+):
+    d = Driver(Settings(), format_)
+    start(d, SESSION, declaration(**{option: 5000}))
+    fields = {option: own_ms} | ({"not_before_ms": d.now_ms + wait_ms} if is_absolute else {"delay_ms": wait_ms})
+    d.submit(1, **fields)
+    assert d.view(1)[end] - d.view(1)["created_ms"] == expected_ms
+    assert d.submit(1, **fields)[0][0] == SubmitOutcome.DUPLICATE
 
 
 def test_worker_from_before_the_format_switch_does_not_replace_the_version_that_caused_it():
