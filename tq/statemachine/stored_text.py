@@ -262,11 +262,14 @@ ID_AND_KEY_DIFFER: Final = Template(
     "id_and_key_differ", "the task ID and the idempotency key belong to two different tasks"
 )
 ID_TAKEN: Final = Template(
-    "id_taken", "this ID already belongs to a task with a different type, arguments or options. Use a new ID"
+    "id_taken",
+    "this ID already belongs to a task with a different type, arguments or options. If you are repeating that task's "
+    "request, it has already been accepted. Use a new ID only to run an additional task",
 )
 IDEMPOTENCY_KEY_TAKEN: Final = Template(
     "idempotency_key_taken",
-    "this idempotency key already belongs to a task with a different type, arguments or options. Use a new key",
+    "this idempotency key already belongs to a task with a different type, arguments or options. If you are repeating "
+    "that task's request, it has already been accepted. Use a new key only to run an additional task",
 )
 DEPENDENCY_CYCLE: Final = Template("dependency_cycle", "the tasks' dependencies form a cycle: {cycle}")
 TOO_MANY_DEPENDENCIES: Final = Template(

@@ -18,8 +18,8 @@ EXPLAINED_MAX: Final = 100  # Each explanation reads a stored task.
 PARTS_MAX: Final = 5
 PART_CHARS_MAX: Final = 80
 PAYLOAD_HINT: Final = (
-    ". If this is a repeat of the same request, an argument probably contains a generated value, such as a model's "
-    "default timestamp or ID. In that case, repeat the original value, because a new key or ID would run the task twice"
+    ". A repeat's payload differs if an argument contains a generated value, such as a model's default timestamp or "
+    "ID, or if the app's codec or edition has changed. A new key or ID would then run the task twice"
 )
 
 
