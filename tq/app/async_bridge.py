@@ -29,6 +29,7 @@ REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker.
 SHORT_METHODS: Final = SUBMIT_METHODS | {
     method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry)
 }
+HOOKED_METHODS: Final = SUBMIT_METHODS | {Client.signal.__name__}  # These can call `before_submit`.
 
 
 class AsyncClients:

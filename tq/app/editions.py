@@ -40,6 +40,8 @@ class Edition:
     """The attempts of a compensation that has no retry policy. None leaves them to the queue and the broker."""
     runs_middleware_before_commit: bool = False
     """Whether Django's ``enqueue`` and ``on_commit`` run ``before_submit`` at the call, instead of after the commit."""
+    finds_query_tenant: bool = False
+    """Whether a coroutine's submission waits for the thread of Django's queries, to give middleware its tenant."""
     tests_run_client_middleware: bool = False
     """Whether test brokers run client middleware in full, instead of applying only its headers."""
     dev_relays_outbox: bool = False
@@ -70,6 +72,7 @@ EDITIONS: Final[Mapping[int, Edition]] = MappingProxyType(
             submit_on_commit=True,
             compensation_attempts=25,  # An immediate compensation must outlast the outage that failed its task.
             runs_middleware_before_commit=True,
+            finds_query_tenant=True,
             tests_run_client_middleware=True,
             dev_relays_outbox=True,
             resumes_returned_workflows=True,

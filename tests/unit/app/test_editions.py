@@ -23,8 +23,8 @@ class Event(BaseModel):
 
 def test_editions_are_frozen():
     assert {year: attrs.astuple(edition) for year, edition in EDITIONS.items()} == {
-        2026: ("trio", False, None, None, None, None, False, None, *[False] * 8),
-        2027: ("asyncio", True, True, True, True, True, True, 25, *[True] * 8),
+        2026: ("trio", False, None, None, None, None, False, None, *[False] * 9),
+        2027: ("asyncio", True, True, True, True, True, True, 25, *[True] * 9),
     }
     assert get_edition(None) is EDITIONS[2026]
 

@@ -1,4 +1,4 @@
-"""Carries Django's active settings into a step's thread, without importing Django.
+"""Carries Django's active settings into the thread of a step or a request, without importing Django.
 
 Copying the context variables is not enough, because asgiref hides their values from other threads.
 """
@@ -22,8 +22,20 @@ _ACTIVE_VALUES: Final = (
 
 
 def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a step's function for another thread, so that it has this thread's active values and borrows caches."""
+    if not _is_configured():
+        return function
+
+    def call() -> Any:
+        with borrow_caches():
+            return function()
+
+    return with_active_values(call)
+
+
+def with_active_values(function: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a function for another thread, so that it has this thread's language, time zone and URL settings."""
-    if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
+    if not _is_configured():
         return function
     values = []
     for name, getter, setter in _ACTIVE_VALUES:
@@ -40,7 +52,10 @@ def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
                 sys.modules["django.utils.translation"].deactivate_all()
             else:
                 getattr(module, setter)(value)
-        with borrow_caches():
-            return function()
+        return function()
 
     return call
+
+
+def _is_configured() -> bool:
+    return bool(getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False))

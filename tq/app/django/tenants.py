@@ -17,6 +17,10 @@ from tq.util.warn_once import OnceLogger
 _LEFT_SCHEMAS: Final = OnceLogger()
 
 
+def public_schema() -> str:
+    return getattr(sys.modules["django.conf"].settings, "PUBLIC_SCHEMA_NAME", "public")
+
+
 def with_schema_check(function: Callable[[], Any], step_name: str) -> Callable[[], Any]:
     """Wrap a step's function for another thread, so that it warns if it uses no tenant although this thread has one."""
     schemas = {item.alias: item.schema_name for item in find_django_connections() if getattr(item, "schema_name", None)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.core import checks
 
 
 class TqConfig(AppConfig):  # type: ignore[misc]
@@ -15,7 +16,9 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         started.
         """
         from tq.contrib.django.celery_outbox import patch_celery
+        from tq.contrib.django.checks import check_tenant_outboxes
         from tq.contrib.django.outbox import install_outbox
 
         install_outbox()
         patch_celery()
+        checks.register(check_tenant_outboxes)

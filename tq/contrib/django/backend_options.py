@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from tq.app.app import App
-from tq.app.options import check_names
+from tq.client.name_hints import OPTION_HINTS, check_names
 from tq.client.validation import check_bool
 from tq.contrib.django.task_options import validate_options
 from tq.errors import TqError
@@ -33,6 +33,14 @@ APP_OPTIONS: Final = frozenset(
     }
 )
 BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "submit_on_commit", "deduplicate_replays", "task"}
+_HINTS: Final = {
+    **OPTION_HINTS,
+    **dict.fromkeys(
+        ("store_defaults", "tag_unions"),
+        '`"codec": JsonCodec(...)` with this option, or an `"edition"` that selects it',
+    ),
+    "wait_for_cleanup": '`@app.durable_task(wait_for_cleanup=...)` on each task, or an `"edition"` that selects it',
+}
 
 
 def build_settings(alias: str, options: Mapping[str, Any]) -> App:
@@ -40,7 +48,7 @@ def build_settings(alias: str, options: Mapping[str, Any]) -> App:
     location = f"TASKS[{alias!r}]['OPTIONS']"
     given = {name: value for name, value in options.items() if name in APP_OPTIONS}
     try:
-        check_names(location, options, BACKEND_OPTIONS)
+        check_names(location, options, BACKEND_OPTIONS, _HINTS)
         validate_options(f"{location}['task']", options.get("task", {}))
         for name in ("submit_on_commit", "deduplicate_replays"):
             check_bool(name, options.get(name, False))
@@ -54,6 +62,13 @@ def build_settings(alias: str, options: Mapping[str, Any]) -> App:
         raise ImproperlyConfigured(f"cannot import a dotted path in {location}: {error}") from error
     except (TypeError, TqError) as error:
         raise ImproperlyConfigured(str(error)) from error
+
+
+def find_misplaced_options(entry: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a backend's entry in ``TASKS`` that name an option which its ``OPTIONS`` lacks."""
+    # django-tasks 0.9 has its own ENQUEUE_ON_COMMIT.
+    missing = BACKEND_OPTIONS.difference(entry.get("OPTIONS", ()))
+    return [name for name in entry if str(name).lower() in missing and name != "ENQUEUE_ON_COMMIT"]
 
 
 def _resolve(value: Any) -> Any:

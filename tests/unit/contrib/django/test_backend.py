@@ -10,6 +10,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
+from django.test import override_settings
 
 from tests.unit.contrib.django_site import TASKS
 from tq import App, InvalidRequest, Retry
@@ -224,6 +225,8 @@ def test_settings_are_validated(broker: MemoryBroker) -> None:
         ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),
         ({"task": {"queue": "mail"}}, "has no option 'queue'"),
+        ({"tag_unions": True}, "JsonCodec"),
+        ({"wait_for_cleanup": True}, "durable_task"),
     ]:
         with pytest.raises(ImproperlyConfigured, match=reason):
             TqBackend("wrong", {"OPTIONS": wrong})
@@ -234,3 +237,12 @@ def test_settings_are_validated(broker: MemoryBroker) -> None:
     (error,) = TqBackend("away", {"OPTIONS": {"brokers": "nonsense:port"}}).check()
     assert error.id == "tq.E001"
     assert list(TqBackend("right", TASKS["default"]).check()) == []
+
+
+@pytest.mark.parametrize(
+    ("key", "ids"), [("EDITION", ["tq.W002"]), ("edition", ["tq.W002"]), ("BROKERS", []), ("ENQUEUE_ON_COMMIT", [])]
+)
+def test_an_option_outside_options_is_reported(key, ids) -> None:
+    entry = TASKS["default"] | {key: 2027}
+    with override_settings(TASKS=TASKS | {"misplaced": entry}):
+        assert [message.id for message in TqBackend("misplaced", entry).check()] == ids
