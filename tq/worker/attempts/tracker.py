@@ -90,8 +90,8 @@ RECORDED_BY_BROKER: Final = (
 )  # The worker reports no outcome for these.
 PAUSED_EVENT: Final = "task paused"
 PAUSED_HINT: Final = (
-    "compute values that differ between runs, such as `uuid4()` or the current time, inside a step. If a deploy has "
-    "changed the task, restore its code or run `tq resolve`"
+    "if a deploy has changed the task, restore its code or run `tq resolve`. Otherwise, compute values that differ "
+    "between runs, such as `uuid4()` or the current time, inside a step"
 )
 STEP_OUTLIVED_EVENT: Final = "step has outlived its attempt, so its compensation must wait for it"
 STEP_OUTLIVED_HINT: Final = (
