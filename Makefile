@@ -11,7 +11,9 @@ INSTALLED_SDKS := $(VENV)/.installed-sdks
 INSTALLED_LIBRARIES := $(VENV)/.installed-libraries
 INSTALLED_TYPESCRIPT := $(VENV)/typescript/.installed
 CONSTRAINTS := deploy/constraints.txt
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS)
+# UV=path installs packages with uv, which is several times faster than pip but does not read its configuration.
+install_in = $(if $(UV),$(UV) pip install --python $(1),$(1)/bin/python -m pip install --disable-pip-version-check) --quiet
+INSTALL := $(call install_in,$(VENV)) --constraint $(CONSTRAINTS)
 MINUTES ?= 10
 NODES ?= 1
 SEED ?=
@@ -231,5 +233,5 @@ $(INSTALLED_TYPESCRIPT): | $(INSTALLED)
 
 $(DOCS)/.installed: docs/site/requirements.txt
 	@test -x $(DOCS)/bin/python || $(PYTHON) -m venv $(DOCS)
-	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	$(call install_in,$(DOCS)) --requirement $<
 	@touch $@

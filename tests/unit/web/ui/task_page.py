@@ -10,12 +10,14 @@ from tq.web.api.steps import StepTable
 from tq.web.ui.render import Renderer
 from tq.web.ui.truncate import to_editable_text
 
+RENDERER = Renderer(RealClock())  # A new renderer would compile the templates again.
+
 
 def page(
     steps: StepTable | None = None, *, is_undone: bool = False, permitted: set[str] | None = None, **more: Any
 ) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
-    return Renderer(RealClock()).render(
+    return RENDERER.render(
         "task.html",
         task=task,
         explanation="",
