@@ -8,7 +8,6 @@ import itertools
 import logging
 import sqlite3
 from contextlib import closing, suppress
-from unittest.mock import patch
 
 import attrs
 import pytest
@@ -370,10 +369,16 @@ def test_a_compensation_leaves_no_context_variable_that_only_after_submit_resets
 def test_a_patch_of_the_brokers_client_applies_to_an_app_with_middleware():
     app = App(middleware=[SendTenant()])
     task = app.task(name="task")(lambda: None)
+
+    def fail(*_args, **_kwargs):
+        raise OSError
+
     with memory_broker() as broker:
         broker.use(app)
-        with patch.object(broker.client, "submit_spec", side_effect=OSError), pytest.raises(OSError):
+        broker.client.submit_spec = fail
+        with pytest.raises(OSError):
             task.submit()
+        del broker.client.submit_spec  # This is how `unittest.mock` ends a patch.
         assert broker.client.get(task.submit().id).headers == {"tenant": "public"}
 
 
