@@ -65,6 +65,12 @@ def submit_returned(workflow: Workflow[Any], context: AttemptContext) -> Effects
 def _may_resume(workflow: Workflow[Any]) -> bool:
     """Return whether to keep a partial submission for the next attempt, instead of cancelling it."""
     tasks = [node for node in workflow.nodes if isinstance(node, TaskNode)]
+    # If the first batch has keys or IDs, cancelling helps in no edition, because no attempt could submit them again.
+    is_irreplaceable = len(tasks) > limits.BATCH_TASKS_MAX and any(
+        node.explicit_id or node.task.chosen.get("idempotency_key") for node in tasks[: limits.BATCH_TASKS_MAX]
+    )
+    if not (workflow.app._edition.resumes_returned_workflows or is_irreplaceable):
+        return False
     # A cipher's output never repeats, and a digest of the values would let a reader of the IDs verify guesses of them.
     for node in {node.name: node for node in tasks}.values():
         codec = node.task.definition.codec
@@ -72,11 +78,7 @@ def _may_resume(workflow: Workflow[Any]) -> bool:
             payload = node.task.call(node.args, node.kwargs, node.call.result_to).payload
             if is_randomized(codec, *node.call.bind(), payload):
                 return False
-    # Cancelling helps in no edition if tasks have keys or IDs, because the next attempt could not submit them again.
-    return workflow.app._edition.resumes_returned_workflows or (
-        len(tasks) > limits.BATCH_TASKS_MAX
-        and any(node.explicit_id or node.task.chosen.get("idempotency_key") for node in tasks)
-    )
+    return True
 
 
 def _plan_resumable(workflow: Workflow[Any], context: AttemptContext) -> Effects[tuple[list[str], SentCheck] | None]:

@@ -199,6 +199,17 @@ def test_first_edition_cancels_other_members():
         assert (handle.result(), sorted(rig.sent)) == ([20, 21], [20, 21])
 
 
+def test_first_edition_cancels_members_that_precede_a_task_with_a_key():
+    def shape(send, users):
+        return group(map(send.task, users)).then(send.options(idempotency_key="report").task(10))
+
+    with campaign(shape, edition=2026, audiences=(USERS, USERS[::-1])) as rig:
+        handle = rig.plan.submit()
+        rig.broker.advance(30)
+        finish(rig)
+        assert (handle.result(), sorted(rig.sent)) == (10, [*USERS, 10])
+
+
 @pytest.mark.parametrize(
     ("shape", "edition"), [*product(sorted(SHAPES.keys() - {"two groups"}), [2027]), ("group", 2026)]
 )
