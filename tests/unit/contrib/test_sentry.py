@@ -318,3 +318,19 @@ def test_failure_is_reported_if_the_deadline_passes_during_its_backoff(reported,
         with pytest.raises(TaskFailed):
             sms.submit().result()
     assert reported == expected
+
+
+def test_timed_out_handler_that_ends_after_the_deadline_is_not_reported(reported):
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(name="sms", retry=TWICE, timeout=1, deadline=10, runtime="trio")
+    async def sms() -> None:
+        if current().attempt == 1:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(20)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        sms.submit().result()
+        broker.advance(30)
+    assert reported == []

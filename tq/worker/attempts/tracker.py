@@ -813,3 +813,4 @@ class AttemptTracker:
         for name in self._watch_open_steps(attempt):
             self._log_event(STEP_OUTLIVED_EVENT, {**fields, "step": name, "hint": STEP_OUTLIVED_HINT})
         self._notify_stopped(attempt)
+        attempt.retry = None  # The handler may end much later, and no backoff starts then.
