@@ -18,7 +18,6 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
-from tq import limits
 from tq.app.effects import Effect, Effects, client_call
 from tq.app.interfaces import AppInterface
 from tq.app.serialization.custom_codecs import is_default, is_randomized
@@ -64,15 +63,10 @@ def submit_returned(workflow: Workflow[Any], context: AttemptContext) -> Effects
 
 def _may_resume(workflow: Workflow[Any]) -> bool:
     """Return whether to keep a partial submission for the next attempt, instead of cancelling it."""
-    tasks = [node for node in workflow.nodes if isinstance(node, TaskNode)]
-    # If the first batch has keys or IDs, cancelling helps in no edition, because no attempt could submit them again.
-    is_irreplaceable = len(tasks) > limits.BATCH_TASKS_MAX and any(
-        node.explicit_id or node.task.chosen.get("idempotency_key") for node in tasks[: limits.BATCH_TASKS_MAX]
-    )
-    if not (workflow.app._edition.resumes_returned_workflows or is_irreplaceable):
+    if not workflow.app._edition.resumes_returned_workflows:
         return False
     # A cipher's output never repeats, and a digest of the values would let a reader of the IDs verify guesses of them.
-    for node in {node.name: node for node in tasks}.values():
+    for node in {node.name: node for node in workflow.nodes if isinstance(node, TaskNode)}.values():
         codec = node.task.definition.codec
         if not is_default(codec):
             payload = node.task.call(node.args, node.kwargs, node.call.result_to).payload

@@ -183,31 +183,13 @@ def test_repeated_key_keeps_its_positions():
         assert (handle.result(), sorted(rig.sent)) == (users, USERS[:9])
 
 
-@pytest.mark.parametrize("shape", ["keys", "ids"])
-def test_first_edition_resumes_members_with_keys(shape):
-    with campaign(shape, edition=2026) as rig:
-        handle = rig.plan.submit()
-        finish(rig)
-        assert (handle.result(), sorted(rig.sent)) == (USERS, USERS)
-
-
-def test_first_edition_cancels_other_members():
-    with campaign("group", edition=2026, audiences=(USERS, [20, 21])) as rig:
+@pytest.mark.parametrize("shape", ["group", "keys", "ids"])
+def test_first_edition_cancels_the_submitted_part(shape):
+    with campaign(shape, edition=2026, audiences=(USERS, [20, 21])) as rig:
         handle = rig.plan.submit()
         rig.broker.advance(30)
         finish(rig)
         assert (handle.result(), sorted(rig.sent)) == ([20, 21], [20, 21])
-
-
-def test_first_edition_cancels_members_that_precede_a_task_with_a_key():
-    def shape(send, users):
-        return group(map(send.task, users)).then(send.options(idempotency_key="report").task(10))
-
-    with campaign(shape, edition=2026, audiences=(USERS, USERS[::-1])) as rig:
-        handle = rig.plan.submit()
-        rig.broker.advance(30)
-        finish(rig)
-        assert (handle.result(), sorted(rig.sent)) == (10, [*USERS, 10])
 
 
 @pytest.mark.parametrize(
