@@ -168,3 +168,28 @@ def test_paused_task_with_a_timeout_uses_no_attempts(timeout):
         broker.worker(old)
         broker.advance(1000)
         assert (handle.result(), calls) == ("booked", ["hold"])
+
+
+@pytest.mark.parametrize(("timeout", "setup_s", "branch_s"), [(10, 8.5, 0.8), (40, 0, 19)])
+def test_slow_replay_that_fits_its_timeout_keeps_its_order(timeout, setup_s, branch_s):
+    app, delays = App(runtime="asyncio"), {"setup": 0, "a": 0}
+
+    @app.durable_task(name="book", timeout=timeout, retry=Retry(max_attempts=1))
+    async def book() -> list[str]:
+        order = []
+
+        async def branch(name: str) -> None:
+            if delays.get(name):
+                await asyncio.sleep(delays[name])
+            order.append(await work(name))
+
+        await asyncio.sleep(delays["setup"])
+        await asyncio.gather(branch("a"), branch("b"))
+        await work("".join(order))
+        delays.update(setup=setup_s, a=branch_s)
+        await sleep(60)
+        return order
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert book.submit().result(timeout=600) == ["a", "b"]
