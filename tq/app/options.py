@@ -129,20 +129,11 @@ def check_names(where: str, names: Iterable[str], valid_names: frozenset[str]) -
     name_hints.check_names(where, names, valid_names, name_hints.OPTION_HINTS)
 
 
-def check_undo(undo: object) -> None:
-    """Raise ``InvalidRequest`` if the value of an ``undo`` option is neither None nor a task."""
-    if undo is not None and not hasattr(undo, "spec"):
-        raise InvalidRequest.of(
-            "undo", undo, "must be a task, because a worker runs it later. Declare the compensation with `@app.task`"
-        )
-
-
 def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Apply ``changes`` to a task's options.
 
     Headers and limits are merged, and None restores a default. ``delay`` and ``not_before`` replace each other.
     """
-    check_undo(changes.get("undo"))
     merged = {**options, **changes}
     if options.get("headers") and changes.get("headers"):
         merged["headers"] = {**options["headers"], **changes["headers"]}

@@ -21,11 +21,10 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.step_limits import StepLimits
 from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
-from tq.app.durable.undo_arguments import warn_if_misplaced
+from tq.app.durable.undo_arguments import check_undo, warn_if_misplaced
 from tq.app.effects import arun_effects, run_effects
 from tq.app.interfaces import codecs_of
 from tq.app.limit import Limit, reject_once
-from tq.app.options import check_undo
 from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
@@ -136,6 +135,13 @@ class _BaseStep(Generic[P, R]):
             )
         return None
 
+    def _record_undo(
+        self, call: StepCall, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        check_undo(call.name, undo)
+        warn_if_misplaced(self.identity.definition.parameters, undo.definition.parameters, len(args))
+        call.record_undo(undo, args, kwargs)
+
     def _bind_limits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepLimits | None:
         """Return the limits of one call, or None if it has none or no worker is running it."""
         context = CURRENT.get(None)
@@ -185,8 +191,7 @@ class _BaseStep(Generic[P, R]):
                 return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
-                warn_if_misplaced(self.identity.definition.parameters, self.undo.definition.parameters, len(args))
-                call.record_undo(self.undo, args, kwargs)
+                self._record_undo(call, self.undo, args, kwargs)
             await aflush(call.step_log)
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
@@ -299,8 +304,7 @@ class Step(_BaseStep[P, R]):
                 return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
-                warn_if_misplaced(self.identity.definition.parameters, self.undo.definition.parameters, len(args))
-                call.record_undo(self.undo, args, kwargs)
+                self._record_undo(call, self.undo, args, kwargs)
             flush(call.step_log)
             # A step without `retry`, `timeout` and `limits` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
@@ -436,7 +440,7 @@ def step(
 
     Raises:
         InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and
-            neither ``name`` nor ``key`` was given. Or ``undo``, ``retry``, ``timeout`` or ``limits`` is invalid.
+            neither ``name`` nor ``key`` was given. Or ``retry``, ``timeout`` or ``limits`` is invalid.
 
     Example:
         ```python
@@ -450,7 +454,6 @@ def step(
             send_receipt(order, receipt)  # if this raises, the retry reuses the stored receipt
         ```
     """
-    check_undo(undo)
 
     def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
         step_class = AsyncStep if is_async_callable(function) else Step

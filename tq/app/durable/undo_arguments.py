@@ -1,4 +1,4 @@
-"""Reports a compensation whose parameters do not fit the arguments of the work that it reverses."""
+"""Reports a compensation that cannot receive the arguments of the work that it reverses."""
 
 from __future__ import annotations
 
@@ -19,6 +19,16 @@ RESOURCE_ADVICE: Final = (
 )
 
 _log: Final = OnceLogger()
+
+
+def check_undo(work_name: str, undo: object) -> None:
+    """Raise ``InvalidRequest`` if the compensation of a step or child that is about to start is not a task.
+
+    A declaration is not checked, because its module must still import, and because a lazy proxy may not resolve yet.
+    """
+    if not hasattr(undo, "spec"):
+        advice = f"Declare the compensation of {work_name} with `@app.task`"
+        raise InvalidRequest.of("undo", undo, f"must be a task, because a worker runs it later. {advice}")
 
 
 def unfit_arguments_error(step_name: str, undo_name: str, cause: InvalidRequest) -> InvalidRequest:

@@ -359,7 +359,18 @@ def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded,
 
 
 @pytest.mark.parametrize("undo", [print, charge, "refund"], ids=["function", "step", "name"])
-@pytest.mark.parametrize("declare", [step, sell.options], ids=["of a step", "of a child"])
-def test_undo_that_is_not_a_task_is_rejected_at_once(declare, undo):
-    with pytest.raises(InvalidRequest, match=r"@app\.task"):
-        declare(undo=undo)
+def test_undo_that_is_not_a_task_fails_only_the_calls_that_need_it(undo):
+    app = App()
+    hold = step(name="hold", undo=undo)(abs)
+    child = app.task(name="child")(lambda number: abs(number)).options(undo=undo)
+
+    @app.durable_task(name="parent")
+    def parent() -> None:
+        for call in (hold, child.submit):
+            with pytest.raises(InvalidRequest, match=r"@app\.task"):
+                call(-1)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert hold(-1) == child.submit(-1).result() == 1
+        parent.submit().result()
