@@ -33,7 +33,6 @@ from tq import (
     step,
 )
 from tq.client.middleware import MiddlewareChain
-from tq.contrib.django.connections import Connections
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.contrib.outbox import Relay, outbox
 from tq.testing import cluster, inline, memory_broker
@@ -331,7 +330,6 @@ def test_a_hook_is_shown_the_headers_of_its_task():
     [
         ("tenant", [UseTenant()], True),
         ("tenant", [TracingWorker()], False),
-        ("tenant", [Connections()], False),
         ("traceparent", [UseTenant()], False),
     ],
 )

@@ -21,7 +21,7 @@ from tests.unit.worker.jobs import create_context
 from tq import App, Fatal, step
 from tq.app.durable import step_timeout
 from tq.contrib.django import Connections
-from tq.testing import inline
+from tq.testing import inline, memory_broker
 from tq.worker.middleware import apply_middleware
 
 
@@ -231,3 +231,17 @@ def test_step_that_gets_no_pooled_connection_explains_the_pool_size(error, monke
         step_timeout.call_with_timeout(lambda: database.get_new_connection({}), error.__name__, 1, lambda: 0)
     release.set()
     assert "max_size" in caplog.text
+
+
+def test_batch_with_mixed_headers_causes_no_warning(caplog):
+    app = App(worker_middleware=[Connections()])
+
+    @app.batch_task(name="index-with-connections", size=2, wait=20)
+    def index(documents: list[str]) -> list[int]:
+        return [len(documents)] * len(documents)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handles = [index.options(headers={"tenant": tenant}).submit("document") for tenant in "ab"]
+        assert [handle.result() for handle in handles] == [2, 2]
+    assert "different headers" not in caplog.text
