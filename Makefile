@@ -94,7 +94,7 @@ test: $(INSTALLED)  ## run the core's quick unit tests, and smoke tests with rea
 test-slow: test-unit test-integration  ## run the following two targets
 
 test-unit: $(INSTALLED) $(INSTALLED_SDKS)  ## run the unit tests that are not quick
-	$(PYTEST) --numprocesses=2 --suite=unit
+	$(PYTEST) --numprocesses=3 --suite=unit
 
 test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models, upgrades and tests of real processes [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=integration $(RETRY_FAILED)

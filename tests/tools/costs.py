@@ -51,11 +51,15 @@ def _cpu_seconds() -> float:
 
 def main() -> None:
     meter = Meter()
-    if status := pytest.main(["-q", "-m", "not (slow or hypothesis)", *CORE_TESTS], plugins=[meter]):
+    # This process has already imported Hypothesis, whose assertions pytest would otherwise rewrite.
+    options = ["-q", "-W", "ignore::pytest.PytestAssertRewriteWarning", "-m", "not (slow or hypothesis)"]
+    status = pytest.main([*options, *CORE_TESTS], plugins=[meter])
+    if status not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):  # A failed test spoils no other measurement.
         sys.exit(status)
     costly = find_costly(meter.seconds)
     COSTLY_TESTS_FILE.write_text("".join(f"{function}\n" for function in costly), "utf-8")
     print(f"{COSTLY_TESTS_FILE.name} lists {len(costly)} test functions.")
+    sys.exit(status)
 
 
 if __name__ == "__main__":
