@@ -10,6 +10,7 @@ from itertools import product, takewhile
 from tests.tools.peers.rounds import format_heading, format_row
 from tests.tools.performance.common import CLUSTERS, SECONDS, format_spread
 from tq.bench.capacity import Point, measure_rate
+from tq.version import VERSION
 
 RATES = (500, 1_000, 2_000, 3_000, 5_000, 10_000, 20_000)
 COLUMNS = {
@@ -43,7 +44,7 @@ def find_sustained_rate(curve: Curve) -> int:
 
 def format_summary(curves: Curves) -> Iterator[str]:
     columns = [_summarize(curve) for curve in curves.values()]
-    yield from format_heading(["Single submissions: median (range)", *curves])
+    yield from format_heading([f"Single submissions in tq {VERSION}: median (range)", *curves])
     for label in columns[0]:
         yield format_row([label, *(column[label] for column in columns)])
 
