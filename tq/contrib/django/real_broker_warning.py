@@ -34,10 +34,12 @@ def warn_if_testing(app: AppInterface) -> None:
 
     Raises ``ConfigError`` instead if the app's edition rejects such a submission.
     """
-    if app in _WARNED or not _is_testing() or app.has_client_override or current_outbox() is not None:
+    if not _is_testing() or app.has_client_override or current_outbox() is not None:
         return
     if app._edition.rejects_real_broker_in_tests:
         raise ConfigError(REJECTION)
+    if app in _WARNED:
+        return
     _WARNED.add(app)
     try:
         warnings.warn(MESSAGE, RuntimeWarning, stacklevel=2)  # pytest would hide the log of a test that passes.
