@@ -85,6 +85,7 @@ def test_a_cancellation_that_outlasts_its_wait_is_reported_as_continuing() -> No
         with pytest.raises(WaitTimeout, match="cancellation has been requested") as raised:
             handle.cancel(wait=1)
         assert raised.value.detail == {"state": "running"}
+        assert handle.cancel(wait=10) == "cancelled"
 
 
 def test_cancel(app: App, worker: Worker) -> None:
