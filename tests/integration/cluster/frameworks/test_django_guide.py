@@ -63,7 +63,7 @@ class Terminal:
                 text = text.replace("django.tasks", "django_tasks").replace("APPS += [", 'APPS += ["django_tasks", ')
             with (self.directory / name[1]).open("a") as file:
                 file.write(text)
-        else:
+        elif language != "sql":  # The shop has no tenants whose outbox tables need that repair.
             assert text in (ROOT / "docs/examples/django_shop/store/views.py").read_text()
 
     def enter(self, command: str, expected: list[str]) -> None:
