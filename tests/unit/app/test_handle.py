@@ -77,6 +77,7 @@ def test_a_cancellation_that_outlasts_its_wait_is_reported_as_continuing() -> No
     async def stubborn() -> None:
         with trio.CancelScope(shield=True):
             await trio.sleep(5)
+        await trio.sleep_forever()
 
     with memory_broker() as broker:
         broker.run(app)
