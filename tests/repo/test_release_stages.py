@@ -9,7 +9,7 @@ from tests.support.programs import program
 from tests.tools.release.__main__ import main
 from tests.tools.release.packages import SUMS
 from tests.tools.release.pythons import ROOT
-from tests.tools.release.stages import Stage, list_stages
+from tests.tools.release.stages import DIFFERENCES, Stage, list_stages
 
 FILES = {
     ".gitignore": "build/\ndist/\n",
@@ -26,7 +26,7 @@ FILES = {
 SCRIPT = "echo $0 >>build/log; if [ -e build/$0.sh ]; then . ./build/$0.sh; fi"
 STAGES = [
     Stage("a", ("sh", "-c", SCRIPT, "a"), tests=("tests/a/",)),
-    Stage("b", ("sh", "-c", SCRIPT, "b"), tests=("tests/b/",), pages=("README.md",)),
+    Stage("b", ("sh", "-c", SCRIPT, "b"), tests=("tests/b/",), documents=("README.md", DIFFERENCES)),
 ]
 
 
@@ -81,7 +81,10 @@ def test_failure_hides_no_later_stage_and_only_the_failed_stage_runs_again(check
         ("tests/b/test_new.py", ["b"]),
         ("docs/guide.md", ["a"]),
         ("README.md", ["b"]),
+        (DIFFERENCES, ["b"]),
         ("docs/other.md", []),
+        ("docs/reference/capacity.svg", []),
+        ("tq/icon.svg", ["a", "b"]),
     ],
 )
 def test_change_repeats_only_the_stages_that_depend_on_it(checkout, path, due):

@@ -14,34 +14,37 @@ from tests.tools.release.pythons import supported_pythons
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
 SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
 SYSTEM_TESTS = ("tests/system/",)
+DIFFERENCES = "tests/tools/released_tests/differences.toml"
+DOCUMENTS = (".md", "docs/reference/capacity.svg", DIFFERENCES)
+"""The endings of the files that few stages read: pages, the chart and the accepted differences from earlier releases."""
 
 
 @attrs.frozen
 class Stage:
     """A command that must succeed before a release.
 
-    Every file is an input, with two exceptions: the test modules that the stage does not run, and the pages that its
-    tests do not name. Leaving out a test module is safe, because no file may import one.
+    Every file is an input, with two exceptions: the test modules that the stage does not run, and the documents that
+    its tests do not name. Leaving out a test module is safe, because no file may import one.
 
     Attributes:
         tests: The directories and modules of its tests.
-        pages: The directories and pages that it reads although its tests do not name them.
+        documents: The directories and documents that it reads although its tests do not name them.
     """
 
     name: str
     command: tuple[str, ...]
     tests: tuple[str, ...] = ()
-    pages: tuple[str, ...] = ()
+    documents: tuple[str, ...] = ()
 
     def select_inputs(self, root: Path, files: list[str]) -> list[str]:
         sources = (root / path for path in files if path.startswith(self.tests) and path.endswith(".py"))
-        named = {page for source in sources for page in re.findall(r"([\w.-]+\.md)[\"']", source.read_text("utf-8"))}
+        named = {name for source in sources for name in re.findall(r"([\w.-]+)[\"']", source.read_text("utf-8"))}
 
         def is_input(path: str) -> bool:
             name = path.rpartition("/")[2]
             if path.startswith("tests/") and name.startswith("test_") and name.endswith(".py"):
                 return path.startswith(self.tests)
-            return not name.endswith(".md") or name in named or path.startswith(self.pages)
+            return not path.endswith(DOCUMENTS) or name in named or path.startswith(self.documents)
 
         return list(filter(is_input, files))
 
@@ -55,13 +58,13 @@ def list_stages() -> list[Stage]:
     return [
         Stage("upgrades", _release_tests(*UPGRADE_TESTS), UPGRADE_TESTS),
         Stage("deployments", _release_tests(*SYSTEM_TESTS), SYSTEM_TESTS),
-        Stage("integration", _release_tests(*other_tests), ("tests/",), pages=("docs/", "README.md")),
+        Stage("integration", _release_tests(*other_tests), ("tests/",), documents=("docs/", "README.md")),
         Stage("simulations", _release_tests(*SIMULATION_TESTS), SIMULATION_TESTS),
-        Stage("compat", _make("test-compat")),
+        Stage("compat", _make("test-compat"), documents=(DIFFERENCES,)),
         Stage("celery-guide", _make("celery-guide"), (guide,)),
         Stage("bounds", _make("test-bounds"), dependency_bounds.TESTS),
         Stage("platforms", _make("platforms")),
-        *(Stage(f"install-{version}", _python("packages", version), pages=("README.md",)) for version in pythons),
+        *(Stage(f"install-{version}", _python("packages", version), documents=("README.md",)) for version in pythons),
         *(Stage(f"worker-{version}", _python("worker_tests", version), worker_tests) for version in pythons),
     ]
 
