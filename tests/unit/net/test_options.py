@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import SecretBytes, SecretStr
 
 from tests.support.certificates import Signer
 from tq.auth import api_keys
@@ -16,6 +15,11 @@ from tq.net.options import ConnectionOptions
 from tq.sim.random import SeededRandom
 
 KEY, OTHER = (api_keys.new(SeededRandom(seed)).text for seed in (1, 2))
+
+
+class SecretBytes:
+    def get_secret_value(self) -> bytes:
+        return KEY.encode()
 
 
 @pytest.fixture(autouse=True)
@@ -30,8 +34,9 @@ def test_default_options_have_no_credentials() -> None:
 
 
 def test_api_key_can_be_a_secret_string(monkeypatch: pytest.MonkeyPatch) -> None:
+    pydantic = pytest.importorskip("pydantic")  # `make test-bounds` does not install it.
     monkeypatch.setenv("TQ_API_KEY", OTHER)
-    assert ConnectionOptions("a:1", api_key=SecretStr(KEY)).read_auth() == ["key", KEY]
+    assert ConnectionOptions("a:1", api_key=pydantic.SecretStr(KEY)).read_auth() == ["key", KEY]
 
 
 def test_key_file_can_be_named_in_bytes(tmp_path: Path) -> None:
@@ -41,7 +46,7 @@ def test_key_file_can_be_named_in_bytes(tmp_path: Path) -> None:
     assert ConnectionOptions("a:1", api_key=bytes(path)).read_auth() == ["key", KEY]
 
 
-@pytest.mark.parametrize("key", [KEY.encode(), SecretBytes(KEY.encode()), [KEY]], ids=lambda key: type(key).__name__)
+@pytest.mark.parametrize("key", [KEY.encode(), SecretBytes(), [KEY]], ids=lambda key: type(key).__name__)
 def test_api_key_of_another_type_is_rejected_and_not_shown(key: Any) -> None:
     with pytest.raises(InvalidRequest, match=type(key).__name__) as caught:
         ConnectionOptions("a:1", api_key=key)

@@ -1,6 +1,7 @@
 """Run the examples of docs/guides/limits.md that need a mock provider or virtual time."""
 
 import io
+from contextlib import closing
 from pathlib import Path
 from urllib.error import HTTPError
 
@@ -18,15 +19,16 @@ def load(module):
 
 def test_429_response_pauses_the_provider_without_using_an_attempt():
     weather, times = load("weather"), []
+    rejection = HTTPError("rejected", 429, "Too Many Requests", {"Retry-After": "60"}, io.BytesIO())
 
     def urlopen(url, timeout):
         times.append(broker.now.timestamp())
         if len(times) == 1:
-            raise HTTPError(url, 429, "Too Many Requests", {"Retry-After": "60"}, io.BytesIO())
+            raise rejection
         return io.BytesIO(b"sunny")
 
     weather["urlopen"] = urlopen
-    with memory_broker() as broker:
+    with closing(rejection), memory_broker() as broker:
         broker.run(weather["app"])
         handles = [weather["forecast"].submit(city) for city in ("rejected", "next")]
         assert [handle.result(timeout=600) for handle in handles] == [b"sunny", b"sunny"]
