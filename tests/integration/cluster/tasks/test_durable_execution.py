@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Sandbox, eventually, start_all
-from tq import Client
+from tq import Client, WaitTimeout
 
 PROGRAMS = ROOT / "docs" / "examples" / "durable_tasks"
 MODULE = "tests.integration.cluster.tasks.order_services"
@@ -107,7 +107,10 @@ def test_each_order_has_one_idempotency_key_despite_kills(
         second.start()
 
         for order, handle in handles.items():
-            info = client.wait(handle.id, END_SECONDS_MAX)
+            try:
+                info = client.wait(handle.id, END_SECONDS_MAX)
+            except WaitTimeout:
+                pytest.fail(f"{order} did not finish: {client.explain(handle.id)}\n{client.steps(handle.id)}")
             if order.startswith(DELIVERED_KINDS):
                 assert handle.result() == f"signed {order}"
             else:
