@@ -17,9 +17,11 @@ from tests.unit.worker.in_process import Broker, Worker, stop, submit, until_end
 from tq.client.specs import Retry
 from tq.client.sync_client import Client
 from tq.errors import InvalidRequest, ResourceFailed, SessionLost, Unsupported, to_wire
+from tq.model.enums import UNSTARTED
 from tq.protocol import messages as m
 from tq.worker import worker
 from tq.worker.attempts import tracker
+from tq.worker.attempts.prefetch import PrefetchQueue
 from tq.worker.context import Context
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import Handlers
@@ -424,7 +426,10 @@ def test_failing_resource_stops_the_worker_before_connecting(inside: Broker) -> 
         assert log == ["closed"]
 
 
-def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker) -> None:
+def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Only the first claim prefetches. A blocked loop could not read the reply to a later one.
+    capacities = iter([100])
+    monkeypatch.setattr(PrefetchQueue, "capacity", lambda self, now_ms: next(capacities, 0))
     handlers = Handlers()
     holds, go_on = threading.Event(), threading.Event()
 
@@ -439,20 +444,20 @@ def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker) -> 
     handlers.register("hold", hold)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         broker.features = ["slots"]
-        before = [submit(client, "quick") for _ in range(100)]
         held = submit(client, "hold")
         behind = [submit(client, "quick") for _ in range(100)]
 
         def in_background() -> None:
             assert holds.wait(20)
-            assert client.get(behind[0]).state == "running", "it is at hand"
             while any(client.get(id).state != "pending" for id in behind):
                 threading.Event().wait(0.01)
             assert client.get(held).state == "running"
             go_on.set()
-            for id in (*before, held, *behind):
+            for id in (held, *behind):
                 info = until_ended(client, id)
                 assert (info.state, info.attempt, info.crashes) == ("completed", 1, 0)
             stop()
 
         assert Worker(broker, handlers, slots=1).run(in_background) == 0
+    reports = [item for request in broker.requests if isinstance(request, m.TaskResult) for item in request.items]
+    assert len({id for id, _fence, outcome, *_body in reports if outcome == UNSTARTED}) == len(behind)
