@@ -14,9 +14,13 @@ from tests.tools.release.pythons import supported_pythons
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
 SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
 SYSTEM_TESTS = ("tests/system/",)
+WORKER_TESTS = (
+    *(f"tests/unit/{name}/" for name in ("app", "runtime", "testing", "worker")),
+    *(f"tests/integration/cluster/{name}/" for name in ("tasks", "workers")),
+)
 DIFFERENCES = "tests/tools/released_tests/differences.toml"
 DOCUMENTS = (".md", "docs/reference/capacity.svg", DIFFERENCES)
-"""The endings of the files that few stages read: pages, the chart and the accepted differences from earlier releases."""
+"""The endings of the files that few stages read: pages, the chart and the list of accepted differences."""
 
 
 @attrs.frozen
@@ -54,7 +58,6 @@ def list_stages() -> list[Stage]:
     pythons = supported_pythons()[::-1]
     other_tests = (f"--ignore={path}" for path in UPGRADE_TESTS + SIMULATION_TESTS + SYSTEM_TESTS)
     guide = "tests/integration/celery_guide/"
-    worker_tests = ("tests/unit/", "tests/integration/cluster/tasks/", "tests/integration/cluster/workers/")
     return [
         Stage("upgrades", _release_tests(*UPGRADE_TESTS), UPGRADE_TESTS),
         Stage("deployments", _release_tests(*SYSTEM_TESTS), SYSTEM_TESTS),
@@ -65,7 +68,7 @@ def list_stages() -> list[Stage]:
         Stage("bounds", _make("test-bounds"), dependency_bounds.TESTS),
         Stage("platforms", _make("platforms")),
         *(Stage(f"install-{version}", _python("packages", version), documents=("README.md",)) for version in pythons),
-        *(Stage(f"worker-{version}", _python("worker_tests", version), worker_tests) for version in pythons),
+        *(Stage(f"worker-{version}", _python("worker_tests", version), WORKER_TESTS) for version in pythons),
     ]
 
 
