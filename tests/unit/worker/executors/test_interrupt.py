@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 import threading
@@ -148,11 +149,13 @@ def test_interrupt_does_not_leak_the_logging_lock() -> None:
     assert lock.acquire(timeout=0), "it was interrupted while it held the lock"
 
 
-def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     for limit in ("POLLS_MAX", "DELAY_MS_MAX"):  # A busy machine may need longer than the default.
         monkeypatch.setattr(f"tq.worker.executors.interrupt.{limit}", 100_000)
-    threads = []
-    children = []  # Freeing a thread runs a weak reference's callback, in which Python would discard the interrupt.
+    # No thread may be freed, because Python would discard an interrupt in the callback of its weak reference.
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    threads, children = [], []
     for _ in range(100):
         started = threading.Event()
 
