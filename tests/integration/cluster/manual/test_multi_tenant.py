@@ -13,11 +13,11 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from playwright.sync_api import Error, expect, sync_playwright
+from playwright.sync_api import Error, expect
 
 from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, eventually, find_free_ports, start_all
-from tests.integration.cluster.web.browser import BROWSER_FLAGS
+from tests.integration.cluster.web.browser import launch_browser
 from tests.support.programs import program
 from tq import Client
 from tq.auth import api_keys
@@ -86,11 +86,8 @@ def outside() -> Iterator[Outside]:
 
 @pytest.fixture
 def browser():
-    chromium = program("chromium", "chromium-browser", "google-chrome")
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=BROWSER_FLAGS)
+    with launch_browser() as browser:
         yield browser
-        browser.close()
 
 
 @pytest.fixture

@@ -1,8 +1,17 @@
-"""Browser settings for tests of the web UI."""
+"""The browser for tests of the web UI."""
 
 from __future__ import annotations
 
-BROWSER_FLAGS = [
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, sync_playwright
+
+from tests.support.programs import program
+
+PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The headless shell has the same engine as the others, but does not spend CPU time on an invisible window."""
+FLAGS = [
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",
@@ -11,3 +20,10 @@ BROWSER_FLAGS = [
     "--disable-sync",
 ]
 """Flags that stop the browser from making its own network requests."""
+
+
+@contextmanager
+def launch_browser() -> Iterator[Browser]:
+    chromium = program(*PROGRAMS)
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=FLAGS) as browser:
+        yield browser

@@ -12,12 +12,11 @@ from urllib.parse import quote
 from uuid import UUID, uuid4
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
-from tests.integration.cluster.web.browser import BROWSER_FLAGS
-from tests.support.programs import program
+from tests.integration.cluster.web.browser import launch_browser
 from tests.unit.client.celery_payloads import payload
 from tq import Client, GroupSpec, TaskSpec
 from tq.client.operations.streams import Part, encode_part
@@ -51,11 +50,8 @@ def web(shared_sandbox: Sandbox, shared_broker: Broker) -> WebServer:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    chromium = program("chromium", "chromium-browser", "google-chrome")
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=BROWSER_FLAGS)
+    with launch_browser() as browser:
         yield browser
-        browser.close()
 
 
 @pytest.fixture(scope="module")
@@ -80,13 +76,13 @@ def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
 
 
 @pytest.mark.parametrize("path", SCREENS)
-@pytest.mark.parametrize("width", [1280, 375])
-def test_each_page_fits_the_viewport(page: Page, path: str, width: int) -> None:
-    page.set_viewport_size({"width": width, "height": 800})
+def test_each_page_fits_the_viewport(page: Page, path: str) -> None:
     page.goto(path)
     assert page.locator("main h1").count() == 1
     assert page.locator("[aria-current=page]").count() == 1
-    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    for width in (1280, 375):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
 OUTSIDE: Any = """\
