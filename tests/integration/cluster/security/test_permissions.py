@@ -42,6 +42,12 @@ def shop(shared_sandbox: Sandbox) -> Shop:
     return shop
 
 
+@pytest.fixture(scope="module")
+def keys(shop: Shop) -> dict[Permission, str]:
+    """An API key for each single permission."""
+    return {permission: shop.admin.create_key(name, [name]).key or "" for name, permission in NAMES.items()}
+
+
 def test_each_operation_has_test_arguments() -> None:
     assert ROWS.keys() | STREAMS == OPERATIONS_BY_NAME.keys()
 
@@ -59,22 +65,21 @@ def test_http_reveals_nothing_about_other_queues(shop: Shop, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_rejected_http_request_changes_nothing(shop: Shop, name: str) -> None:
+def test_rejected_http_request_changes_nothing(shop: Shop, keys: dict[Permission, str], name: str) -> None:
     """A key with a permission that the operation declares must not be rejected."""
-    for permission in NAMES:
-        key = shop.admin.create_key(f"{permission}-{name}", [permission]).key
-        path, fields = ROWS[name](shop, OTHER)
-        before = shop.snapshot()
-        response = shop.request(key or "", name, path, fields)
-        is_allowed = (
-            bool(OPERATIONS_BY_NAME[name].permissions & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
-        )
-        is_rejected = response.status == 403
-        if name == "resolve_task" and NAMES[permission] is not Permission.ADMIN:
-            # It reads the task first, so it needs two permissions. A key that may read learns that it is not paused.
-            is_allowed, is_rejected = False, response.status in (403, 409)
-        assert is_rejected != is_allowed, (permission, response)
-        assert is_allowed or shop.snapshot() == before
+    allowed, rejections = OPERATIONS_BY_NAME[name].permissions | Permission.ADMIN, [403]
+    if name == "resolve_task":
+        # It reads the task first, so it needs two permissions. A key that may read learns that it is not paused.
+        allowed, rejections = Permission.ADMIN, [403, 409]
+    path, fields = ROWS[name](shop, OTHER)
+    before = shop.snapshot()
+    for permission in ~allowed:
+        response = shop.request(keys[permission], name, path, fields)
+        assert response.status in rejections, (permission, response)
+    assert shop.snapshot() == before
+    for permission in allowed:
+        response = shop.request(keys[permission], name, *ROWS[name](shop, OTHER))
+        assert response.status != 403, (permission, response)
 
 
 def test_restricted_key_uses_and_sees_only_its_own_limits(shop: Shop) -> None:
