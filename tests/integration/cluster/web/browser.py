@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, sync_playwright
 from tests.support.programs import program
 
 PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-"""The headless shell has the same engine as the others, but does not spend CPU time on an invisible window."""
+"""The headless shell has the same engine as the full browsers, but does not spend CPU time on an invisible window."""
 FLAGS = [
     "--disable-gpu",
     "--disable-quic",
