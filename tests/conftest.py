@@ -24,6 +24,7 @@ FIRST_MODULES = (
     "tests/integration/cluster/tools/test_torture.py",
     "tests/simulation/cluster/test_cluster_random.py",
     "tests/simulation/statemachine/test_model.py",
+    "tests/unit/worker/executors/test_processes.py",
 )
 LAST_MODULES = ("tests/simulation/",)
 """The longest modules run first and many short ones last, so that all workers finish at about the same time."""
