@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import socket
@@ -17,6 +18,7 @@ from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
 from tq.bench import processes
 from tq.bench.environment import ACCESS_VARIABLES, without_deployment
+from tq.client import notices
 
 FIRST_MODULES = (
     "tests/integration/cluster/frameworks/test_django_guide.py",
@@ -84,6 +86,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         item.add_marker("release")
     items.sort(key=lambda item: (not item.nodeid.startswith(FIRST_MODULES), item.nodeid.startswith(LAST_MODULES)))
     yield
+
+
+def pytest_runtest_setup() -> None:
+    # An in-process CLI command silences the client's warnings about long waits.
+    logging.getLogger(notices.LOGGER).setLevel(logging.NOTSET)
 
 
 @pytest.fixture

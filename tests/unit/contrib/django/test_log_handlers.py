@@ -88,8 +88,7 @@ def test_warning_about_a_transaction_causes_one_task():
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_busy_handler_does_not_block_a_client_that_reports_an_outage(monkeypatch, caplog, is_shared):
-    caplog.set_level(logging.WARNING, notices.LOGGER)  # A CLI command in an earlier test may have raised it.
+def test_busy_handler_does_not_block_a_client_that_reports_an_outage(monkeypatch, is_shared):
     monkeypatch.setattr(notices, "UNREACHABLE_AFTER_MS", 0)
     with Client(**OFFLINE, timeout=3_600) as client, Client(**OFFLINE, timeout=3_600) as other:
         handler = Submitting(lambda: (client if is_shared else other).submit("mail"))
