@@ -140,7 +140,8 @@ def test_other_threads_can_drive_the_simulation() -> None:
     results: list[bytes | None] = []
 
     def elsewhere(client: Client) -> None:
-        results.append(client.wait(client.submit("echo", b"x").id, 5).result)
+        # A timeout could expire, because a thread may advance the clock while another one runs the handler.
+        results.append(client.wait(client.submit("echo", b"x").id).result)
 
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))

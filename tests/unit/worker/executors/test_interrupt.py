@@ -149,6 +149,8 @@ def test_interrupt_does_not_leak_the_logging_lock() -> None:
     assert lock.acquire(timeout=0), "it was interrupted while it held the lock"
 
 
+# An interrupt at the end of `Thread.start` can release the new thread's lock, which makes that thread fail.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     for limit in ("POLLS_MAX", "DELAY_MS_MAX"):  # A busy machine may need longer than the default.
         monkeypatch.setattr(f"tq.worker.executors.interrupt.{limit}", 100_000)
