@@ -67,15 +67,15 @@ def test_http_reveals_nothing_about_other_queues(shop: Shop, name: str) -> None:
 @pytest.mark.parametrize("name", ROWS)
 def test_rejected_http_request_changes_nothing(shop: Shop, keys: dict[Permission, str], name: str) -> None:
     """A key with a permission that the operation declares must not be rejected."""
-    allowed, rejections = OPERATIONS_BY_NAME[name].permissions | Permission.ADMIN, [403]
+    allowed, rejection_statuses = OPERATIONS_BY_NAME[name].permissions | Permission.ADMIN, [403]
     if name == "resolve_task":
         # It reads the task first, so it needs two permissions. A key that may read learns that it is not paused.
-        allowed, rejections = Permission.ADMIN, [403, 409]
+        allowed, rejection_statuses = Permission.ADMIN, [403, 409]
     path, fields = ROWS[name](shop, OTHER)
     before = shop.snapshot()
-    for permission in ~allowed:
+    for permission in keys.keys() - set(allowed):
         response = shop.request(keys[permission], name, path, fields)
-        assert response.status in rejections, (permission, response)
+        assert response.status in rejection_statuses, (permission, response)
     assert shop.snapshot() == before
     for permission in allowed:
         response = shop.request(keys[permission], name, *ROWS[name](shop, OTHER))

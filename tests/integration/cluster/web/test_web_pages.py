@@ -76,13 +76,13 @@ def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
 
 
 @pytest.mark.parametrize("path", SCREENS)
-def test_each_page_fits_the_viewport(page: Page, path: str) -> None:
+@pytest.mark.parametrize("width", [1280, 375])
+def test_each_page_fits_the_viewport(page: Page, path: str, width: int) -> None:
+    page.set_viewport_size({"width": width, "height": 800})
     page.goto(path)
     assert page.locator("main h1").count() == 1
     assert page.locator("[aria-current=page]").count() == 1
-    for width in (1280, 375):
-        page.set_viewport_size({"width": width, "height": 800})
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
 OUTSIDE: Any = """\
