@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -135,20 +136,23 @@ async def test_slow_response_is_chunked_and_sent_completely(autojump_clock):
             yield
         return 200, "text/plain", b"x" * size
 
-    async with serving() as port:
-        ROUTES["/long"] = long
-        try:
-            stream = await trio.open_tcp_stream("127.0.0.1", port)
-            async with stream:
-                await stream.send_all(get("/long"))
-                assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
-                assert len(turns) < 50
-                received = 0
-                while data := await stream.receive_some(300_000):
-                    received += len(data)
-                    await trio.sleep(1)
-        finally:
-            del ROUTES["/long"]
+    # TCP's flow control runs in real time, so the virtual clock could reach the timeout while data is in transit.
+    with socket.create_server("", family=socket.AF_UNIX) as listener:
+        listener.setblocking(False)
+        endpoints = health.HealthEndpoints({**ROUTES, "/long": long})
+        async with (
+            serving(lambda _tcp: listener, endpoints),
+            await trio.open_unix_socket(listener.getsockname()) as stream,
+            await trio.open_unix_socket(listener.getsockname()) as probe,
+        ):
+            await stream.send_all(get("/long"))
+            await probe.send_all(get("/health/live"))
+            assert (await probe.receive_some()).startswith(b"HTTP/1.1 200")
+            assert len(turns) < 50
+            received = 0
+            while data := await stream.receive_some(300_000):
+                received += len(data)
+                await trio.sleep(1)
     assert received > size
 
 
