@@ -1,11 +1,11 @@
-"""Starts ``tq`` commands by forking a server process that has already imported tq.
+"""Starts commands by forking a server process that has already imported most of their modules.
 
 The tests start more than a thousand brokers, workers and CLI commands. A new interpreter spends about a second of CPU
 time on imports, which is more than most tests need for everything else. A forked command is still a separate process,
 with its own session, directory, environment and standard streams, and it exits through the normal interpreter shutdown.
 
-A new interpreter is started whenever a fork could behave differently (see ``_can_fork``), and always with
-``TQ_LONG=1``. ``server.py`` describes the protocol.
+A new interpreter is started whenever a fork could behave differently (see ``_can_fork`` and ``preloads.py``), and
+always with ``TQ_LONG=1``. ``server.py`` describes the protocol.
 """
 
 from __future__ import annotations
@@ -25,23 +25,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-import tq
-from tests.support.fork_server.server import NUMBER
-from tq.bench.processes import TQ_COMMAND
+from tests.support.fork_server.preloads import BROKER, LIBRARIES, SOURCE_ROOT, choose_preloads
+from tests.support.fork_server.server import NUMBER, split_command
 from tq.bench.processes import spawn as spawn_interpreter
 
-SOURCE_ROOT = Path(tq.__file__).resolve().parents[1]
-PRELOADED_MODULES = {
-    "broker": ("tq.cli.commands.broker", "tq.broker.run"),
-    "worker": ("tq.cli.commands.worker", "tq.client.sync_client", "tq.worker.run"),
-    "web": ("tq.cli.commands.web", "tq.web.server"),
-}
-"""The modules that each command imports first. All other commands share a server that imports ``CLIENT_MODULES``."""
-CLIENT_MODULES = ("tq.client.sync_client",)
 BROKER_SERVERS = 3
 """Brokers use this many servers in turn. Forks share a hash seed, which could hide nondeterminism between replicas."""
-STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_")
-"""The environment variables that an interpreter reads only when it starts."""
+STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_", "C_", "CELERY_", "KOMBU_")
+"""The environment variables that are read only when an interpreter starts or imports a preloaded module."""
 
 
 class ForkedProcess:
@@ -87,12 +78,12 @@ class ForkedProcess:
 class _Server:
     """A running ``server.py``, which exits when the test process does."""
 
-    def __init__(self, modules: Sequence[str], environ: Mapping[str, str]) -> None:
+    def __init__(self, interpreter: Sequence[str], modules: Sequence[str], environ: Mapping[str, str]) -> None:
         self._control, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         script = Path(__file__).with_name("server.py")
         with server_end:
             self._process = subprocess.Popen(
-                [sys.executable, str(script), str(server_end.fileno()), str(SOURCE_ROOT), "tq.cli.main", *modules],
+                [*interpreter, str(script), str(server_end.fileno()), str(SOURCE_ROOT), *modules],
                 env=environ,
                 cwd="/",
                 stdin=subprocess.DEVNULL,
@@ -120,10 +111,10 @@ def spawn(
     argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes]
 ) -> ForkedProcess | subprocess.Popen[bytes]:
     """Start a command like ``tq.bench.processes.spawn``, by forking if possible."""
-    if not _can_fork(argv, cwd, env):
+    if (server := _server_for(argv, cwd, env)) is None:
         return spawn_interpreter(argv, cwd, env, log)
     with open(os.devnull, "r+b") as stdin:
-        return _server_for(argv, env).fork(argv, cwd, env, [stdin, log, log])
+        return server.fork(argv, cwd, env, [stdin, log, log])
 
 
 def run(
@@ -134,7 +125,7 @@ def run(
     Raises ``subprocess.TimeoutExpired`` after ``timeout`` seconds.
     """
     cwd = cwd or Path.cwd()
-    if not _can_fork(argv, cwd, env):
+    if (server := _server_for(argv, cwd, env)) is None:
         return subprocess.run(
             argv, cwd=cwd, env=env, input=text, capture_output=True, text=True, timeout=timeout, check=False
         )
@@ -145,7 +136,7 @@ def run(
     ):
         stdin.write(text)
         stdin.seek(0)
-        process = _server_for(argv, env).fork(argv, cwd, env, [stdin, stdout, stderr])
+        process = server.fork(argv, cwd, env, [stdin, stdout, stderr])
         try:
             exit_code = process.wait(timeout)
         finally:
@@ -157,25 +148,13 @@ def run(
         return subprocess.CompletedProcess(argv, exit_code, stdout.read(), stderr.read())
 
 
-def _can_fork(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> bool:
-    """Return whether this is a plain ``tq`` command that would behave the same in a fork as in a new interpreter."""
-    import_paths = [cwd, *(cwd / entry for entry in env.get("PYTHONPATH", "").split(os.pathsep) if entry)]
+def _can_fork(env: Mapping[str, str]) -> bool:
     return (
         sys.platform == "linux"
         and not os.environ.get("TQ_LONG")
-        and list(argv[: len(TQ_COMMAND)]) == TQ_COMMAND
         and "LD_PRELOAD" not in env
         and _current_namespaces() == _INITIAL_NAMESPACES
-        and not any(map(_overrides_modules, import_paths))
     )
-
-
-def _overrides_modules(directory: Path) -> bool:
-    """Return whether a directory on the import path replaces a loaded module, for example with an older tq."""
-    if not directory.is_dir() or directory.resolve() == SOURCE_ROOT:
-        return False
-    names = {name.removesuffix(".py") for name in os.listdir(directory)}
-    return "sitecustomize" in names or any(name in sys.modules for name in names)
 
 
 def _current_namespaces() -> list[str]:
@@ -185,22 +164,24 @@ def _current_namespaces() -> list[str]:
 _INITIAL_NAMESPACES = _current_namespaces() if sys.platform == "linux" else []
 _servers: dict[object, _Server] = {}
 _servers_lock = threading.Lock()
-_broker_turns = itertools.cycle(range(BROKER_SERVERS))
+_broker_turns = {modules: itertools.cycle(range(BROKER_SERVERS)) for modules in (BROKER, LIBRARIES)}
 
 
-def _server_for(argv: Sequence[str], env: Mapping[str, str]) -> _Server:
-    """Return a server with this command's modules and startup variables. Start one if necessary."""
-    command = "".join(argv[len(TQ_COMMAND) :][:1])
-    modules = PRELOADED_MODULES.get(command, CLIENT_MODULES)
+def _server_for(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> _Server | None:
+    """Return a running server with this command's modules and startup variables, or None if it cannot be forked."""
+    if not _can_fork(env) or not (modules := choose_preloads(argv, cwd, env)):
+        return None
+    interpreter, _program = split_command(argv)
     variables = {
         name: value
         for name, value in env.items()
         if name.startswith(STARTUP_VARIABLE_PREFIXES) and name != "PYTHONPATH"  # The fork applies PYTHONPATH itself.
     }
     with _servers_lock:
-        key = (modules, frozenset(variables.items()), next(_broker_turns) if command == "broker" else 0)
+        turn = next(_broker_turns[modules]) if modules in _broker_turns and "broker" in argv else 0
+        key = (tuple(interpreter), modules, frozenset(variables.items()), turn)
         if key not in _servers:
-            _servers[key] = _Server(modules, variables)
+            _servers[key] = _Server(interpreter, modules, variables)
         return _servers[key]
 
 

@@ -15,11 +15,13 @@ import gc
 import importlib
 import json
 import os
+import runpy
 import signal
 import socket
 import struct
 import sys
 import types
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -32,10 +34,24 @@ def main() -> None:
     sys.path[0] = source_root
     for module in modules:
         importlib.import_module(module)
+    if "typer" in sys.modules:
+        warm_up_typer()
     gc.freeze()  # A collection in a fork would otherwise copy every page that holds an object.
     request = serve(socket.socket(fileno=int(control_fd)))
     if request is not None:
         run_command(request)
+
+
+def warm_up_typer() -> None:
+    """Parse a command line, because Typer imports Pydantic only then."""
+    import typer
+
+    app = typer.Typer(add_completion=False)
+
+    @app.command()
+    def command(number: int) -> None: ...
+
+    typer.main.get_command(app).main(["1"], standalone_mode=False)
 
 
 def serve(control: socket.socket) -> dict[str, Any] | None:
@@ -80,18 +96,28 @@ def monitor(pid: int, connection: socket.socket) -> NoReturn:
     os._exit(0)
 
 
+def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+    """Return the interpreter with its options, and the rest of the command, which begins with ``-c`` or ``-m``."""
+    index = next(index for index, argument in enumerate(argv) if argument in ("-c", "-m"))
+    return argv[:index], argv[index:]
+
+
 def run_command(request: dict[str, Any]) -> None:
-    """Do what ``python -c CODE ARGUMENT...`` would do in the requested directory and environment."""
-    _python, _option, code, *arguments = sys.orig_argv = request["argv"]
-    sys.argv = ["-c", *arguments]
+    """Do what ``python -c CODE ...`` or ``python -m MODULE ...`` would do in the requested environment."""
+    sys.orig_argv = request["argv"]
+    _interpreter, (option, program, *arguments) = split_command(sys.orig_argv)
+    sys.argv = [option, *arguments]
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
     python_path = [os.path.abspath(entry) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    sys.path[:1] = ["", *python_path]
+    sys.path[:1] = ["" if option == "-c" else os.getcwd(), *python_path]
     sys.path_importer_cache.clear()
-    main_module = sys.modules["__main__"] = types.ModuleType("__main__")
-    exec(code, vars(main_module))
+    if option == "-m":
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
+    else:
+        main_module = sys.modules["__main__"] = types.ModuleType("__main__")
+        exec(program, vars(main_module))
 
 
 if __name__ == "__main__":

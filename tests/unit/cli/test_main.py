@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 from typer.main import get_command
 
+from tests.support import fork_server
 from tests.unit.cli.fake import FakeClient, run
 from tq import cli
+from tq.bench.processes import TQ_COMMAND
 from tq.cli import main as main_module
 from tq.cli.main import new_app
 
@@ -23,14 +25,11 @@ COMMANDS = (
     "workers stats history failures cluster-status cluster broker "
     "worker config certs verify bench backup restore compact doctor keys audit web outbox"
 )
-PROGRAM = [sys.executable, "-c", "from tq.cli.main import main; main()"]
 
 
 def program(*args: str, **environ: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("TQ_")}
-    return subprocess.run(
-        [*PROGRAM, *args], capture_output=True, text=True, timeout=60, env={**clean, **environ}, check=False
-    )
+    return fork_server.run([*TQ_COMMAND, *args], cwd=None, env={**clean, **environ}, timeout=60)
 
 
 def test_all_commands_are_registered() -> None:
@@ -312,7 +311,7 @@ def test_unwritable_stdout_is_reported(arguments: list[str]) -> None:
     """Such as a file on a full disk."""
     with open("/dev/full", "w") as full:
         done = subprocess.run(
-            [*PROGRAM, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False
+            [*TQ_COMMAND, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False
         )
     assert done.returncode == 1
     assert done.stderr == "tq: cannot write to standard output: No space left on device\n"

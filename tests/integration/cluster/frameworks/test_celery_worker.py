@@ -16,6 +16,7 @@ from kombu import Queue
 
 from tests.integration.cluster.frameworks.celery_workers import start_worker
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, ProcessFailed, Sandbox, eventually
+from tests.support import fork_server
 from tq import Client
 from tq.auth import api_keys
 from tq.system import RealRandom
@@ -51,9 +52,7 @@ def make_worker(sandbox: Sandbox, broker: Broker, *arguments: str, name: str = "
 def run_celery(*arguments: str, environ: Mapping[str, str], timeout: float = 60) -> subprocess.CompletedProcess[str]:
     """Run a Celery command in a subprocess."""
     argv = [sys.executable, "-m", "celery", "-A", MODULE, *arguments]
-    return subprocess.run(
-        argv, cwd=ROOT, env={**os.environ, **environ}, capture_output=True, text=True, timeout=timeout, check=False
-    )
+    return fork_server.run(argv, cwd=ROOT, env={**os.environ, **environ}, timeout=timeout)
 
 
 def test_all_queues_are_served_from_the_start(
