@@ -10,6 +10,8 @@ from tests.tools.released_tests.selection import select_changed
 RELEASED = {
     "tests/conftest.py": "import pytest\nfrom tests.keys import keys\n@pytest.fixture\ndef app(): return 'app'",
     "tests/keys.py": "import pytest\n@pytest.fixture(autouse=True)\ndef keys(): return 'key'",
+    "tests/unit/conftest.py": "from tests.support.restricted_keys import restricted_keys",
+    "tests/support/restricted_keys.py": "import pytest\n@pytest.fixture(autouse=True)\ndef restricted_keys(): 'patch'",
     "tests/rig.py": "LIMIT = 'limit'\ndef check(): return LIMIT\ndef unused(): return 'unused'",
     "tests/tasks.py": "jobs = object()\n@jobs.task\ndef job(): return 'job'",
     "tests/unit/test_a.py": """
@@ -54,6 +56,7 @@ def find_selected(tmp_path, released, current):
         ("'unused'", "'other'", {"test_module"}),
         ("'job'", "'other'", {"test_registry"}),
         ("'key'", "'other'", ALL),
+        ("'patch'", "'other'", set()),
         ("timeout(10)", "skip", ALL),
     ],
 )

@@ -16,6 +16,8 @@ import attrs
 
 READS_FILES = frozenset({"__file__", "snapshot"})
 """A test that uses one of these names may depend on the release's manual or snapshots, so it always runs."""
+HARNESS = "tests.support.restricted_keys."
+"""This plugin patches tq's internals and changes with them. It is not part of a test's program, and is not compared."""
 EVERYWHERE = ""
 """The name under which a module lists the statements that take effect without being named, such as autouse fixtures."""
 
@@ -43,6 +45,7 @@ class Checkout:
         self.root = root
         self._read = cache(_read_definitions)
         self._locate = cache(self._locate_import)
+        self._with_imports = cache(self._list_with_imports)
 
     def list_tests(self, module: Path) -> list[str]:
         return [name for name in self._read(module) if name.startswith(("test", "Test"))]
@@ -70,14 +73,14 @@ class Checkout:
                 pending += self._locate(definition.origin)
         return used
 
-    def _with_imports(self, module: Path) -> set[Path]:
+    def _list_with_imports(self, module: Path) -> set[Path]:
         """Return a module and those that it imports from, because an imported autouse fixture is never named."""
         origins = [definition.origin for definitions in self._read(module).values() for definition in definitions]
         return {module, *(path for origin in origins for path, _name in self._locate(origin))}
 
     def _locate_import(self, origin: str) -> list[tuple[Path, str]]:
         """Return the file and name of each definition in ``tests/`` that importing ``origin`` makes available."""
-        if not origin.startswith("tests."):
+        if not origin.startswith("tests.") or origin.startswith(HARNESS):
             return []
         target = self.root.joinpath(*origin.split("."))
         for path in (target.with_suffix(".py"), target / "__init__.py"):
@@ -102,8 +105,13 @@ def find_repeated(released: Checkout, current: Checkout, modules: list[Path]) ->
 
 
 def _read_definitions(module: Path) -> dict[str, list[Definition]]:
+    return _parse_definitions(module.read_bytes() if module.exists() else b"")
+
+
+@cache  # Most files are the same in both versions.
+def _parse_definitions(source: bytes) -> dict[str, list[Definition]]:
     definitions: dict[str, list[Definition]] = {}
-    for statement in ast.parse(module.read_bytes() if module.exists() else "").body:
+    for statement in ast.parse(source).body:
         for name, definition in _define(statement):
             definitions.setdefault(name, []).append(definition)
     return definitions
