@@ -162,13 +162,13 @@ class GuideApp:
         self.app.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def sandbox() -> Iterator[Sandbox]:
     with Sandbox("tq-guide-") as sandbox:
         yield sandbox
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def urls(sandbox: Sandbox) -> Callable[[str], str]:
     """Return a function that gives a backend's URL and starts the backend on first use."""
     started: dict[str, str] = {}

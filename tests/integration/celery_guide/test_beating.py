@@ -31,6 +31,7 @@ def test_invalid_entry_does_not_block_others(page: GuideApp, tmp_path: Path) -> 
         page.wait_for_log("invalid schedule entry e-no-time", beat)
         page.wait_for_log("django_celery_beat.schedulers:DatabaseScheduler will not run", beat)
         page.wait_for_log("cluster runs 2 schedule entries, and this beat process runs 3", beat)
+    beat.kill_group()
     worker.kill_group()
 
 
