@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import logging
 import os
@@ -78,6 +79,19 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(10_000, 20, 100)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a module, so that the others find its bytecode instead of compiling it too."""
+    if not isinstance(collector, pytest.Module | pytest.Directory):
+        return (yield)
+    descriptor = os.open(collector.path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        return (yield)
+    finally:
+        os.close(descriptor)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -42,6 +42,7 @@ __all__ = [
 
 LOAD_PAUSE_S = 0.02
 """The pause between the submissions of a steady load. At full speed, the load would starve the brokers of CPU."""
+POLL_S_MIN, POLL_S_MAX = 0.02, 0.1
 ROOT = Path(__file__).resolve().parents[3]
 EAGER = [*TQ_COMMAND[:2], f"from tq import limits; limits.FOLLOWER_READY_MS = 3_000; {TQ_COMMAND[2]}"]
 """A variant of ``TQ_COMMAND`` whose broker promotes new nodes to voters after three seconds instead of ten."""
@@ -56,14 +57,14 @@ def eventually(description: str, condition: Callable[[], bool], process: Process
 
     Raise ``AssertionError`` with the log of ``process`` if it exits first, or if the timeout expires.
     """
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while not condition():
+        waited_s = time.monotonic() - started
         assert process.alive, f"{process.name} exited while the test was waiting for: {description}\n{process.tail()}"
-        assert time.monotonic() < deadline, (
-            f"timed out after {timeout:g} s waiting for: {description}\n{process.tail()}"
-        )
+        assert waited_s < timeout, f"timed out after {timeout:g} s waiting for: {description}\n{process.tail()}"
         try:
-            process.wait(0.02)
+            # Many conditions send requests, so a long wait polls less often and leaves the CPU to the processes.
+            process.wait(min(max(POLL_S_MIN, waited_s / 10), POLL_S_MAX))
         except ProcessFailed:
             pass  # The process is still running.
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import compileall
 import fcntl
 from pathlib import Path
 
@@ -31,4 +32,5 @@ def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not code.exists():
             released.unpack(tmp_path_factory.mktemp(release.commit), release.commit).rename(code)
+            compileall.compile_dir(code, quiet=1)  # Brokers that start together would each compile it.
     return Old(release, code)

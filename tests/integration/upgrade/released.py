@@ -66,10 +66,13 @@ def unpack(directory: Path, commit: str, path: str = "tq") -> Path:
 
 def install(directory: Path, commit: str) -> Path:
     """Like ``unpack``, but add package metadata, so that the code reports the release's version."""
-    unpack(directory, commit)
+    add_metadata(unpack(directory, commit), commit)
+    return directory
+
+
+def add_metadata(directory: Path, commit: str) -> None:
     project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
     version = tomllib.loads(project)["project"]["version"]
     metadata = directory / f"tq-{version}.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: tq\nVersion: {version}\n")
-    return directory

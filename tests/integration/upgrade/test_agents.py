@@ -2,6 +2,7 @@
 
 import shutil
 from collections import Counter
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from tests.integration.upgrade.suspended import WAIT_S
 from tq import App, Client
 from tq.bench.processes import Sandbox
 
-pytest.importorskip("pydantic_ai")
+pytestmark = pytest.mark.skipif(not find_spec("pydantic_ai"), reason="Pydantic AI is not installed")
 
 EFFECTS = "model0 look picture flaky model1 pay model2 reserve model3 notify audit"
 

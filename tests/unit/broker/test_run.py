@@ -35,14 +35,14 @@ from tq.raft.membership import bootstrap
 
 
 @pytest.fixture(autouse=True)
-def tidy() -> Iterator[None]:
+def tidy(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Restore the process-wide settings that a broker changes, for the following tests."""
+    monkeypatch.setattr(gc, "freeze", lambda: None)  # `gc.unfreeze` would also undo the freeze in conftest.py.
     threshold = gc.get_threshold()
     handlers = {number: signal.getsignal(number) for number in run.SIGNALS}
     yield
     for number, handler in handlers.items():
         signal.signal(number, handler)
-    gc.unfreeze()
     gc.set_threshold(*threshold)
     structlog.reset_defaults()
 
