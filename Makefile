@@ -13,6 +13,7 @@ INSTALLED_TYPESCRIPT := $(VENV)/typescript/.installed
 CONSTRAINTS := deploy/constraints.txt
 # UV=path installs packages with uv, which is several times faster than pip but does not read its configuration.
 install_in = $(if $(UV),$(UV) pip install --python $(1),$(1)/bin/python -m pip install --disable-pip-version-check) --quiet
+create_environment = $(if $(UV),$(UV) venv --quiet --seed --allow-existing --python $(PYTHON),$(PYTHON) -m venv) $(1)
 INSTALL := $(call install_in,$(VENV)) --constraint $(CONSTRAINTS)
 MINUTES ?= 10
 NODES ?= 1
@@ -100,10 +101,10 @@ test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models
 	$(PYTEST) --numprocesses=4 --suite=integration $(RETRY_FAILED)
 
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
-	$(PYTEST) --numprocesses=3 $(if $(QUICK),$(QUICK_WORKER_TESTS),$(WORKER_TESTS)) $(RETRY_FAILED)
+	$(PYTEST) $(if $(QUICK),--numprocesses=0 $(QUICK_WORKER_TESTS),--numprocesses=3 $(WORKER_TESTS)) $(RETRY_FAILED)
 
 test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
-	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick --processes=2,--processes=4)
+	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick,--processes=4)
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)
@@ -205,7 +206,7 @@ release-status: $(INSTALLED)  ## show which release stages are due, and why
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
-	@$(PYTHON) -m venv $(VENV)
+	@$(call create_environment,$(VENV))
 
 # The development tools are many times as large as tq, so the targets that only run tq do not install them.
 $(INSTALLED_TQ): pyproject.toml $(CONSTRAINTS) | $(BIN)/python
@@ -232,6 +233,6 @@ $(INSTALLED_TYPESCRIPT): | $(INSTALLED)
 	@touch $@
 
 $(DOCS)/.installed: docs/site/requirements.txt
-	@test -x $(DOCS)/bin/python || $(PYTHON) -m venv $(DOCS)
+	@test -x $(DOCS)/bin/python || $(call create_environment,$(DOCS))
 	$(call install_in,$(DOCS)) --requirement $<
 	@touch $@
