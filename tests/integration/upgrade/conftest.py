@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import compileall
 import fcntl
 from pathlib import Path
 
@@ -31,6 +30,5 @@ def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     with code.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not code.exists():
-            released.unpack(tmp_path_factory.mktemp(release.commit), release.commit).rename(code)
-            compileall.compile_dir(code, quiet=1)  # Brokers that start together would each compile it.
+            released.unpack_compiled(tmp_path_factory.mktemp(release.commit), release.commit).rename(code)
     return Old(release, code)

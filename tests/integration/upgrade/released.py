@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import subprocess
 import tarfile
 import tomllib
@@ -64,15 +65,18 @@ def unpack(directory: Path, commit: str, path: str = "tq") -> Path:
     return directory
 
 
-def install(directory: Path, commit: str) -> Path:
-    """Like ``unpack``, but add package metadata, so that the code reports the release's version."""
-    add_metadata(unpack(directory, commit), commit)
+def unpack_compiled(directory: Path, commit: str) -> Path:
+    """Like ``unpack``, but also write the bytecode, which brokers that start together would each compile."""
+    compileall.compile_dir(unpack(directory, commit), quiet=1)
     return directory
 
 
-def add_metadata(directory: Path, commit: str) -> None:
+def install(directory: Path, commit: str) -> Path:
+    """Like ``unpack_compiled``, but add package metadata, so that the code reports the release's version."""
+    unpack_compiled(directory, commit)
     project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
     version = tomllib.loads(project)["project"]["version"]
     metadata = directory / f"tq-{version}.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: tq\nVersion: {version}\n")
+    return directory

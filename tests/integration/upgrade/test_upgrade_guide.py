@@ -127,12 +127,11 @@ def read_format(node: Broker) -> int:
             return keys.unpack_u64(txn.get(keys.FORMAT, b"")[:8])  # A checksum may follow.
 
 
-@pytest.mark.parametrize("old", RELEASES, ids=lambda release: release.commit, indirect=True)
-def test_upgrade_under_load_keeps_suspended_and_paused_tasks(sandbox: Sandbox, old: Old, tmp_path: Path) -> None:
-    release = old.release
-    (tmp_path / "tq").symlink_to(old.code / "tq")
-    released.add_metadata(tmp_path, release.commit)
-    old = Old(release, tmp_path)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.commit)
+def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
+    sandbox: Sandbox, release: released.Release, tmp_path: Path
+) -> None:
+    old = Old(release, released.install(tmp_path, release.commit))
     early = ["early-promise", "early-signal", "early-child"]  # Old workers resume these tasks on upgraded brokers.
     late = [f"late-{wait}" for wait in RESULTS]  # Upgraded workers resume these tasks.
     paused = list(RESOLUTIONS)

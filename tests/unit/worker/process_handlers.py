@@ -1,4 +1,7 @@
-"""Handlers that the tests' child processes import, like a user's module."""
+"""Handlers that the tests' child processes import, like a user's module.
+
+Steps are declared inside their handlers, so that the other children do not spend time on importing the replay engine.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tq import limits, step
+import tq
+from tq import limits
 from tq.errors import StaleFence
 from tq.protocol.outcomes import build_failure
 from tq.verdicts import Stopped
@@ -51,13 +55,12 @@ def keeps(payload: bytes, ctx: Context) -> bytes:
     return (old or b"nothing") + b" " + (ctx.checkpoint_data or b"nothing")
 
 
-@step
-def pay(cents: int) -> str:
-    return f"{cents} by {current().step_id}"
-
-
 @HANDLERS.handler("pays", executor="process")
 def pays(payload: bytes, ctx: Context) -> bytes:
+    @tq.step(name="pay")
+    def pay(cents: int) -> str:
+        return f"{cents} by {current().step_id}"
+
     return pay(int(payload)).encode()
 
 
@@ -127,14 +130,13 @@ def spawns(payload: bytes, ctx: Context) -> None:
         pass
 
 
-@step(timeout=0.01)
-def endless() -> None:
-    while True:
-        pass
-
-
 @HANDLERS.handler("step-times-out", executor="process")
 def step_times_out(payload: bytes, ctx: Context) -> bytes:
+    @tq.step(name="endless", timeout=0.01)
+    def endless() -> None:
+        while True:
+            pass
+
     with suppress(TimeoutError):
         endless()
     return pid(payload, ctx)
