@@ -26,12 +26,13 @@ from pathlib import Path
 from typing import IO, Any
 
 from tests.support.fork_server.preloads import BROKER, LIBRARIES, SOURCE_ROOT, choose_preloads
-from tests.support.fork_server.server import NUMBER, split_command
+from tests.support.fork_server.server import NUMBER
 from tq.bench.processes import spawn as spawn_interpreter
 
 BROKER_SERVERS = 3
 """Brokers use this many servers in turn. Forks share a hash seed, which could hide nondeterminism between replicas."""
-STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_", "C_", "CELERY_", "KOMBU_")
+CELERY_VARIABLE_PREFIXES = ("C_", "CELERY_", "KOMBU_", "MP_", "FORKED_BY_", "REMAP_SIGTERM", "PICKLE_", "NOSETPS")
+STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_", *CELERY_VARIABLE_PREFIXES)
 """The environment variables that are read only when an interpreter starts or imports a preloaded module."""
 
 
@@ -78,12 +79,12 @@ class ForkedProcess:
 class _Server:
     """A running ``server.py``, which exits when the test process does."""
 
-    def __init__(self, interpreter: Sequence[str], modules: Sequence[str], environ: Mapping[str, str]) -> None:
+    def __init__(self, modules: Sequence[str], environ: Mapping[str, str]) -> None:
         self._control, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         script = Path(__file__).with_name("server.py")
         with server_end:
             self._process = subprocess.Popen(
-                [*interpreter, str(script), str(server_end.fileno()), str(SOURCE_ROOT), *modules],
+                [sys.executable, str(script), str(server_end.fileno()), str(SOURCE_ROOT), *modules],
                 env=environ,
                 cwd="/",
                 stdin=subprocess.DEVNULL,
@@ -171,7 +172,6 @@ def _server_for(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> _Serv
     """Return a running server with this command's modules and startup variables, or None if it cannot be forked."""
     if not _can_fork(env) or not (modules := choose_preloads(argv, cwd, env)):
         return None
-    interpreter, _program = split_command(argv)
     variables = {
         name: value
         for name, value in env.items()
@@ -179,9 +179,9 @@ def _server_for(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> _Serv
     }
     with _servers_lock:
         turn = next(_broker_turns[modules]) if modules in _broker_turns and "broker" in argv else 0
-        key = (tuple(interpreter), modules, frozenset(variables.items()), turn)
+        key = (modules, frozenset(variables.items()), turn)
         if key not in _servers:
-            _servers[key] = _Server(interpreter, modules, variables)
+            _servers[key] = _Server(modules, variables)
         return _servers[key]
 
 

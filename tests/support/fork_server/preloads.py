@@ -14,11 +14,11 @@ SOURCE_ROOT = Path(tq.__file__).resolve().parents[1]
 
 LIBRARIES = ("attrs", "cbor2", "structlog", "trio", "typer")
 CLIENT = ("tq.client.sync_client",)
-APP = (*CLIENT, "tq.app.app")
+APP = ("tq.app.app", "tq.app.durable.step_call", "tq.client.async_client")
 CELERY = (*CLIENT, "celery.bin.celery", "celery.app.base")
 CLI = ("tq.cli.main", *CLIENT)
 BROKER = ("tq.cli.main", "tq.cli.commands.broker", "tq.broker.run")
-WORKER = (*CLI, "tq.cli.commands.worker", "tq.worker.run", *APP, "tq.app.durable.step_call", "tq.client.async_client")
+WORKER = (*CLI, "tq.cli.commands.worker", "tq.worker.run", *APP)
 WEB = ("tq.cli.main", "tq.cli.commands.web", "tq.web.server")
 TQ_SUBCOMMANDS = {"broker": BROKER, "worker": WORKER, "web": WEB}
 
@@ -36,8 +36,6 @@ def choose_preloads(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> t
         case "-m", "celery", *arguments if not replaced:
             # These pools patch the standard library before anything else imports it.
             return () if any(argument.endswith(("gevent", "eventlet")) for argument in arguments) else CELERY
-        case "-W", "error", "-c", _ if not replaced:  # An example in the manual.
-            return APP
     return ()
 
 

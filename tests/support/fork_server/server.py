@@ -21,7 +21,6 @@ import socket
 import struct
 import sys
 import types
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -96,16 +95,9 @@ def monitor(pid: int, connection: socket.socket) -> NoReturn:
     os._exit(0)
 
 
-def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
-    """Return the interpreter with its options, and the rest of the command, which begins with ``-c`` or ``-m``."""
-    index = next(index for index, argument in enumerate(argv) if argument in ("-c", "-m"))
-    return argv[:index], argv[index:]
-
-
 def run_command(request: dict[str, Any]) -> None:
     """Do what ``python -c CODE ...`` or ``python -m MODULE ...`` would do in the requested environment."""
-    sys.orig_argv = request["argv"]
-    _interpreter, (option, program, *arguments) = split_command(sys.orig_argv)
+    _python, option, program, *arguments = sys.orig_argv = request["argv"]
     sys.argv = [option, *arguments]
     os.chdir(request["cwd"])
     os.environ.clear()
