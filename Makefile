@@ -27,8 +27,9 @@ RETRY ?=
 QUICK ?=
 TESTS ?=
 STAGE ?=
+PYTEST_OPTIONS ?=
 
-PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
+PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20 $(PYTEST_OPTIONS)
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
