@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test
 
-from tests.support.release_only import PATHS as RELEASE_ONLY_PATHS
 from tests.support.release_only import is_release_only
 
 UNIT_TESTS = "tests/unit/"
@@ -71,9 +70,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if suite is None or not collection_path.is_relative_to(config.rootpath):
         return None
     path = collection_path.relative_to(config.rootpath).as_posix() + ("/" if collection_path.is_dir() else "")
-    if suite == "integration":
-        return path.startswith((UNIT_TESTS, *RELEASE_ONLY_PATHS)) or None
-    if suite == "release":
+    if suite in ("integration", "release"):
         return path.startswith(UNIT_TESTS) or None
     locations = (*CORE_TESTS, *SMOKE_TESTS) if suite == "quick" else (UNIT_TESTS,)
     return not any(path.startswith(location) or location.startswith(path) for location in locations) or None

@@ -4,8 +4,8 @@ The tests start more than a thousand brokers, workers and CLI commands. A new in
 time on imports, which is more than most tests need for everything else. A forked command is still a separate process,
 with its own session, directory, environment and standard streams, and it exits through the normal interpreter shutdown.
 
-A new interpreter is started whenever a fork could behave differently (see ``_can_fork`` and ``preloads.py``), and
-always with ``TQ_LONG=1``. ``server.py`` describes the protocol.
+``_can_fork`` and ``preloads.py`` list the cases that need a new interpreter, and ``TQ_LONG=1`` always starts one. A
+fork can hide a fault that depends on the order of imports. ``server.py`` describes the protocol.
 """
 
 from __future__ import annotations
