@@ -48,7 +48,9 @@ SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True, has_worker_me
 SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.8.0: `wait_for_cleanup`
 EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH]
+# 0.9.0: editions
+NINTH = Release("12940072", 10, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
 PREVIOUS = RELEASES[-1]
 
 
