@@ -134,12 +134,20 @@ groups:
           description: "`tq doctor` names the run. If it hangs, cancel it and give the task a timeout."
 
       - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
-        expr: max by (job, queue) (tq_tasks_paused) > 0
+        expr: max by (job, queue) (tq_tasks_paused) > 0 unless on (job, queue) tq_tasks_paused_by_error
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Durable tasks in {{ $labels.queue }} are paused"
-          description: Their code no longer matches their step history. Run `tq resolve` to list them.
+          description: Run `tq resolve` to list them with their causes.
+
+      - alert: TqTasksPausedByError
+        expr: max by (job, queue, type, name, error) (tq_tasks_paused_by_error) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Durable tasks in {{ $labels.queue }} are paused because {{ $labels.name }} raised {{ $labels.error }}"
+          description: They continue when you deploy a fix. Run `tq resolve` to list all paused tasks.
 
       - alert: TqDeadTasks # the second condition covers new counters, which have no increase yet
         expr: >

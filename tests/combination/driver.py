@@ -160,7 +160,7 @@ class Driver:
     def _resolve(self, divergence: DivergenceInfo) -> None:
         """Resolve a pause. Without a resolution, leave the task one automatic try."""
         self.journal.write("paused", divergence.message)
-        if self._setup.resolution:
+        if self._setup.resolution and divergence.cause != "error":
             self._setup.resolution(self, divergence)
         elif divergence.tries > 1:
             raise Stuck(f"paused: {divergence.message}")

@@ -13,7 +13,7 @@ from tests.combination.setup import Release, Setup
 from tests.combination.slot import Slot
 from tests.combination.triggers import Triggers
 from tests.unit.app.durable.virtual_time import run_without_loop
-from tq import App, Finished, Retry, TqError, sleep
+from tq import App, Finished, Retry, TqError, current, sleep
 
 MAIN = "main"  # The name of the durable task, and of its queue.
 
@@ -47,12 +47,17 @@ class Program:
         self.deployed = self.app.signal("deployed")
         self._begin = as_step(begin, setup)
         self._store = as_step(store, setup, key=lambda: "observations")
+        self._check = as_step(self._reach_bug, setup)
         self.main = self._declare_main(task_codec)
         if setup.has_hook:
             self.app.on_finished(self.main, name="main-hook", queue=MAIN)(self._record_end)
 
     def _record_end(self, task: Finished[list[str]], operations: list[str]) -> None:
         self.journal.write("hook", task.state, task.result, operations)
+
+    def _reach_bug(self, location: str) -> None:
+        if self.setup.bug == location and self.journal.is_first_time("bug"):
+            raise NameError("planned")
 
     def _declare_main(self, codec):
         def in_thread(operations: list[str], generation: int = 1) -> list[str]:
@@ -67,14 +72,20 @@ class Program:
         options |= {"executor": "process"} if setup.broker == "real" else {}
         options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}
         options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
+        options |= {"pause_on": NameError} if setup.bug else {}
         return getattr(self.app, setup.decorator)(**options)(in_thread if setup.runtime == "def" else on_loop)
 
     async def _run(self, operations: list[str], generation: int) -> list[str]:
         setup, is_last = self.setup, generation == self.setup.generations
         frame = Slot(self, "frame", generation)
+        if current().is_rerun:
+            self._reach_bug("replay")
         if setup.has_first_step:
             await frame.call(self._begin)
         seen = await self._run_operations(operations, generation) if self.release.has_operations or not is_last else {}
+        self._reach_bug("function")
+        if setup.bug == "step":
+            await frame.call(self._check, "step")
         if setup.failure and is_last and (setup.final_state == "dead" or self.journal.is_first_time("failure")):
             raise setup.failure("planned")
         self.journal.write("seen", generation, await frame.call(self._store, seen), seen)

@@ -87,6 +87,7 @@ RULES = [
     Rule("*stream* child-process", StopsEarly(), "reference/durable.md#rules-for-partial-results"),
     Rule("await:shared-promise", Shared(), "durable/waits.md#promises-and-approvals"),
     Rule("pause:*", Pauses(), "durable/deploying.md#deploying-changes-to-durable-tasks"),
+    Rule("pause-on:*", Pauses(), "reference/durable.md#rules-for-pause_on"),
     Rule("codec:failing-once", Pauses(), "reference/durable.md#undecodable-values"),
     Rule("key:id crash*", Differs(("handle.outcome",)), "reference/tasks.md#handles-and-errors"),
     Rule(

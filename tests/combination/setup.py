@@ -26,6 +26,7 @@ class Setup:
         generations: How often the operations run, with continue-as-new in between.
         continuation: Makes the call that continues as new, instead of the task function.
         failure: The error that the task raises directly after the operations. A retry does not raise it again.
+        bug: Where the task raises an error that matches its ``pause_on``. The next try does not raise it again.
         is_replayed: Whether the task is suspended after the operations, so that it has to replay them.
         releases: The first version of the code, and the version that is deployed during that suspension.
         resolution: Called with the driver whenever the task is paused.
@@ -51,6 +52,7 @@ class Setup:
     generations: int = 1
     continuation: Callable | None = None
     failure: type[Exception] | None = None
+    bug: Literal["function", "step", "replay"] | None = None
     is_replayed: bool = False
     releases: tuple[Release, ...] = (Release(),)
     resolution: Callable | None = None

@@ -205,8 +205,19 @@ def make_permanence_check(retry_on: Any, give_up_on: Any) -> PermanenceCheck | N
     return is_permanent
 
 
+def make_error_check(field: str, value: Any) -> Callable[[BaseException], bool] | None:
+    """Return a function that tests whether an error, or a member of an exception group, matches the option ``field``.
+
+    Return None if the option is empty. Raises ``ConfigError`` if it is invalid.
+    """
+    matchers = _check_matchers(field, value)
+    if not matchers:
+        return None
+    return lambda error: _matches_by_class(matchers, error) or any(_matches(matchers, part) for part in parts_of(error))
+
+
 def _check_matchers(field: str, value: Any) -> tuple[Any, ...] | None:
-    """Normalize ``retry_on`` or ``give_up_on`` to a tuple of matchers, or None. Raises ``ConfigError``."""
+    """Normalize an option such as ``retry_on`` to a tuple of matchers, or None. Raises ``ConfigError``."""
     if value is None:
         return None
     matchers = tuple(value) if isinstance(value, Iterable) and not isinstance(value, (type, str)) else (value,)

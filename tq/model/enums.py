@@ -41,7 +41,7 @@ class Reason(enum.IntEnum):
     REPLACED = 20  # Cancelled: a later task replaced it.
     UNANSWERED = 22  # Waiting: it is a promise that has not been completed yet.
     ASLEEP = 21  # Waiting: it is suspended until tasks or groups finish, or until a timer fires.
-    DIVERGED = 23  # Waiting: it is paused, because its code no longer matches its step history.
+    DIVERGED = 23  # Waiting: it is paused. See `divergence.Cause` for the reasons.
     CLEANUP = 24  # Waiting: it has failed or was cancelled, and finishes after its children and compensations.
 
 

@@ -189,6 +189,23 @@ class BlockedScheduleView(TypedDict):
     is_repeated: bool  # Whether several runs have become due since then.
 
 
+class ErrorGroupView(TypedDict):
+    """The unfinished durable tasks of one type that are held up by the same error. Clients pass it on as JSON."""
+
+    type: str
+    name: str  # The step or function that raised the error.
+    error: str  # The error's class, with its location if that is known.
+    count: int
+    example: str  # The ID of the task that has had the error longest.
+    since: float  # The Unix time at which that task first had it.
+
+
+class FindingsView(TypedDict, total=False):
+    """The fields of a queue that has unfinished tasks that need attention (see ``views/task_findings.py``)."""
+
+    error_pauses: list[ErrorGroupView]
+
+
 class BlockedView(TypedDict, total=False):
     """The fields of a queue that has batches, or blocked tasks or schedules (see ``tq/statemachine/blockers/``)."""
 
@@ -202,7 +219,7 @@ class BlockedView(TypedDict, total=False):
     blocked_schedules: list[BlockedScheduleView]
 
 
-class QueueView(BlockedView):
+class QueueView(BlockedView, FindingsView):
     """A queue's task counts and settings, as QUEUES returns them."""
 
     name: str
@@ -217,7 +234,7 @@ class QueueView(BlockedView):
     skipped: int
     asleep: int  # The number of suspended durable tasks.
     settings: QueueSettingsView
-    diverged: int  # The number of durable tasks that are paused because their code no longer matches their history.
+    diverged: int  # The number of paused durable tasks.
     ready_types: list[str]  # A sample of the task types that have ready tasks.
     oldest_ready_ms: int | None
     oldest_ready_age_ms: int  # 0 if no task is ready.

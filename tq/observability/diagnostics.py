@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.status import ClusterStatus
-from tq.model.views import BlockedScheduleView
+from tq.model.views import BlockedScheduleView, ErrorGroupView
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
 from tq.util.quantities import pluralize
@@ -54,6 +54,7 @@ CODES: Final = (
     "corrupt",
     "failing_worker",
     "rejected",
+    "error_pause",
 )
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -100,7 +101,7 @@ class Queue(Protocol):
     def dead(self) -> int: ...
     @property
     def diverged(self) -> int:
-        """The number of durable tasks that are paused because their code no longer matches their step history."""
+        """The number of paused durable tasks."""
 
     @property
     def pending_total(self) -> int: ...
@@ -354,12 +355,7 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
     if queue.diverged:
-        text = (
-            f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: "
-            "the code does not match the step history, or a value cannot be decoded"
-        )
-        action = "deploy matching code, or resolve the tasks"
-        problems.append(Problem("diverged", "now", text, name, None, action, "tq resolve", count=queue.diverged))
+        problems += _report_pauses(queue)
     if settings.max_length is not None and queue.length >= settings.max_length:
         text = f"Queue {name} is full and rejects new tasks (maximum length {settings.max_length:,})"
         report(
@@ -413,6 +409,30 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         if view["is_repeated"] or view["age"] > BLOCKING_RUN_AGE_MAX_S:
             problems.append(_report_schedule(view))
     return problems
+
+
+def _report_pauses(queue: Queue) -> Iterator[Problem]:
+    """Yield a problem for each error that has paused durable tasks, and one for the queue's other paused tasks."""
+    groups: list[ErrorGroupView] = queue.more.get("error_pauses", [])
+    for group in groups:
+        text = (
+            f"{pluralize(group['count'], 'durable task')} paused in queue {queue.name}: "
+            f"{group['name']} raised {group['error']}"
+        )
+        action, command = "deploy a fix, and the tasks continue automatically", f"tq explain {group['example']}"
+        yield Problem("error_pause", "now", text, queue.name, group["since"], action, command, count=group["count"])
+    count = queue.diverged - sum(group["count"] for group in groups)
+    if count <= 0:
+        return
+    if groups:  # The broker examines a limited number of tasks, so errors may have paused the others too.
+        text, action = f"{pluralize(count, 'more durable task')} paused in queue {queue.name}", "find the causes"
+    else:
+        text = (
+            f"{pluralize(count, 'durable task')} paused in queue {queue.name}: "
+            "the code does not match the step history, or a value cannot be decoded"
+        )
+        action = "deploy matching code, or resolve the tasks"
+    yield Problem("diverged", "now", text, queue.name, None, action, "tq resolve", count=count)
 
 
 def _report_schedule(view: BlockedScheduleView) -> Problem:

@@ -164,7 +164,7 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
     pending = Gauge("tq_tasks_pending", "Tasks that are due to run, including blocked ones", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
-    diverged = Gauge("tq_tasks_paused", "Durable tasks whose code does not match their step history", labels=["queue"])
+    diverged = Gauge("tq_tasks_paused", "Durable tasks that are paused", labels=["queue"])
     oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
     blocked = Gauge("tq_tasks_blocked", "Pending tasks that a limit or a pause keeps from starting", labels=["queue"])
     oldest_blocked = Gauge("tq_queue_oldest_blocked_seconds", "Longest wait of a blocked task", labels=["queue"])
@@ -190,6 +190,16 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
             bound.add_metric([name], settings["max_length"])
     yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, stalled, paused, bound)
     yield _schedule_metric(queues)
+    yield _error_pause_metric(queues)
+
+
+def _error_pause_metric(queues: Sequence[Any]) -> Gauge:
+    text = "Durable tasks that a matching error has paused, by step or function name"
+    gauge = Gauge("tq_tasks_paused_by_error", text, labels=["queue", "type", "name", "error"])
+    for queue in queues:
+        for group in queue.get("error_pauses", ()):
+            gauge.add_metric([queue["name"], group["type"], group["name"], group["error"]], group["count"])
+    return gauge
 
 
 def _schedule_metric(queues: Sequence[Any]) -> Gauge:

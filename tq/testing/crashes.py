@@ -9,6 +9,7 @@ from typing import Any, Self
 
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
+from tq.model.divergence import Cause
 from tq.model.enums import Reason
 from tq.model.step_record import Kind
 from tq.statemachine.views import queries
@@ -83,9 +84,9 @@ class _CrashRun(MemoryBroker):
             )
             if paused_id := self._find_paused():
                 divergence = self.client.get(paused_id).divergence
-                raise AssertionError(
-                    f"the task is not deterministic: it paused because {divergence and divergence.message}"
-                )
+                has_error = divergence is not None and divergence.cause == Cause.ERROR
+                problem = "the task has a bug" if has_error else "the task is not deterministic"
+                raise AssertionError(f"{problem}: it paused because {divergence and divergence.message}")
             if not self._apps_without_workers:
                 return
             self._start_workers(self._apps_without_workers.pop(), injector)

@@ -18,6 +18,7 @@ from tq import App, Fatal, Retry, first, group, sleep, step
 KEYS = 2
 DEPTH_MAX = 2
 PATTERNS = ("single", "gather", "task group", "group", "chain", "fan-out", "first", "timeout", "returned")
+BUGS = ("start", "step", "end")
 LATENCY_S_MAX = 8  # Shorter than the lease, which is the bound of the guarantee.
 
 
@@ -65,6 +66,7 @@ class Hosting:
         option = {} if has_edition and wait_for_cleanup else {"wait_for_cleanup": wait_for_cleanup}
         self.provider = provider = Provider(seed, now)
         self._seed = seed
+        self.bug: str | None = None  # One of ``BUGS`` while a bad deploy lasts.
         outages, retry = Random(seed), Retry(max_attempts=2, backoff_base=1)
         tagged = {"tags": lambda path: [path]}
 
@@ -83,6 +85,10 @@ class Hosting:
         async def create(path: str) -> None:
             await provider.create(path)
 
+        async def create_in_step(path: str) -> None:
+            await provider.create(path)
+            self._reach_bug("step")
+
         @step(name="refuse")
         async def refuse() -> None:
             await asyncio.sleep(0.3)
@@ -93,16 +99,21 @@ class Hosting:
             await asyncio.sleep(1)
             provider.apply_now("configure", path)
 
-        @app.durable_task(name="saga", retry=retry, **option, **tagged)
+        @app.durable_task(name="saga", retry=retry, pause_on=NameError, **option, **tagged)
         async def saga(path: str):
             return await self._provision(path)
 
         self.saga, self._configure, self._refuse = saga, configure, refuse
-        self._create = step(name="create", undo=delete)(create)
+        self._create = step(name="create", undo=delete)(create_in_step)
         self._create_quickly = step(name="create quickly", undo=delete, timeout=1)(create)
         self._create_in_child = app.task(name="create", retry=retry, **tagged)(create).options(undo=delete)
 
+    def _reach_bug(self, location: str) -> None:
+        if self.bug == location:
+            raise NameError("a typo was deployed")
+
     async def _provision(self, path: str):
+        self._reach_bug("start")
         plan = Random(f"{self._seed} {path}")
         for number in range(plan.choice([0, 1, 1, 2])):
             await self._create(f"{path}/r{number}")
@@ -114,6 +125,7 @@ class Hosting:
                 return one
             await self._await_children(pattern, one, two, path)
         await self._create(f"{path}/r9")
+        self._reach_bug("end")
         if plan.random() < 0.25:
             raise plan.choice([Fatal, ConnectionError])("the provider rejected the order")
         return None

@@ -16,6 +16,8 @@ def find_violations(tasks: list[TaskInfo], ledger: list[Effect]) -> Iterator[tup
         if saga.type != "saga" or saga.state == "completed":
             continue
         path = saga.tags[0]
+        if saga.error and saga.error[0] == "NameError":
+            yield "bug", f"saga {path} failed instead of pausing"
         for task in tasks:
             if task.tags[0].startswith(f"{path}/") and task.ended_at > saga.ended_at:
                 yield "outlived", f"{task.type} {task.tags[0]} finished after the {saga.state} saga {path}"

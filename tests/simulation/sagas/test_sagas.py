@@ -9,6 +9,7 @@ from tests.simulation.sagas.scenario import run
 def test_unsuccessful_saga_finishes_after_its_cleanup(seed):
     violations, counts = run(seed)
     assert counts["delete"]
+    assert counts["seen paused"]
     assert violations == []
 
 

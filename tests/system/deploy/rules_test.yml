@@ -241,11 +241,14 @@ tests:
     input_series:
       - {series: 'tq_tasks_paused{job="tq", instance="a", queue="billing"}', values: "3x40"}
       - {series: 'tq_tasks_paused{job="tq", instance="a", queue="mail"}', values: "2x8 0x32"}
+      - {series: 'tq_tasks_paused{job="tq", instance="a", queue="orders"}', values: "1x40"}
+      - {series: 'tq_tasks_paused_by_error{job="tq", instance="a", queue="orders", type="sell", name="ship", error="NameError at shop.py:7"}', values: "1x40"}
     promql_expr_test:
       - eval_time: 6m
-        expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        expr: count by (alertname, queue, error) (ALERTS{alertstate="firing"})
         exp_samples:
           - {labels: '{alertname="TqTasksPaused", queue="billing"}', value: 1}
+          - {labels: '{alertname="TqTasksPausedByError", queue="orders", error="NameError at shop.py:7"}', value: 1}
 
   - name: workers that are down, disconnected or stuck raise no broker alerts
     interval: 15s

@@ -137,7 +137,8 @@ def test_dashboard_query_returns_samples(prometheus: Prometheus, name: str) -> N
 
 def test_every_alert_metric_exists(prometheus: Prometheus) -> None:
     metrics = {name for rule in RULES for name in re.findall(r"\btq_\w+", rule["expr"])}
-    assert metrics - set(prometheus.get("label/__name__/values")) == set()
+    # A sample of this metric would fire its alert. `test_task_findings.py` checks its name.
+    assert metrics - set(prometheus.get("label/__name__/values")) == {"tq_tasks_paused_by_error"}
 
 
 def test_healthy_cluster_fires_no_alert(prometheus: Prometheus) -> None:

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from tq import limits, sleep
+from tq import limits, sleep, step
 from tq.app.app import App
 from tq.client.specs import Retry, TaskSpec
 from tq.client.sync_client import Client
@@ -225,3 +225,21 @@ def test_an_error_that_cannot_be_printed_stays_the_tasks_error(traced: Traced) -
         assert handle.status().error[0].endswith("Unprintable")
     (span,) = traced.spans(SpanKind.CONSUMER)
     assert (span.status.status_code, [event.name for event in span.events]) == (StatusCode.ERROR, ["exception"])
+
+
+def test_span_has_the_error_that_paused_its_task(traced: Traced) -> None:
+    @step(name="bill")
+    def bill() -> None:
+        raise NameError("amuont")
+
+    @traced.app.durable_task(name="subscription", pause_on=NameError)
+    def subscription() -> None:
+        bill()
+
+    with memory_broker() as broker:
+        broker.run(traced.app)
+        subscription.submit()
+        broker.advance(5)
+    (span,) = traced.spans(SpanKind.CONSUMER)
+    assert (span.status.status_code, span.attributes["error.type"]) == (StatusCode.ERROR, "NameError")
+    assert [event.name for event in span.events] == ["paused", "exception"]

@@ -13,7 +13,7 @@ import trio
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
 from sentry_sdk.transport import Transport
 
-from tq import limits, sleep
+from tq import limits, sleep, step
 from tq.app.app import App
 from tq.client.specs import Retry
 from tq.contrib.sentry import IS_SDK_2, SentryClient, SentryWorker
@@ -334,3 +334,24 @@ def test_timed_out_handler_that_ends_after_the_deadline_is_not_reported(reported
         sms.submit().result()
         broker.advance(30)
     assert reported == []
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_each_error_that_pauses_a_task_is_reported_once(is_in_step: bool, reported: list[str]) -> None:
+    app = App(edition=2027, worker_middleware=[SentryWorker()])
+    errors: list[type[Exception]] = [NameError]
+
+    def bill() -> None:
+        raise errors[-1]
+
+    @app.durable_task(pause_on=Exception)
+    def subscription() -> None:
+        (step(name="bill")(bill) if is_in_step else bill)()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        subscription.submit()
+        broker.advance(600)
+        errors.append(TypeError)
+        broker.advance(1800)
+    assert reported == ["NameError 1", "TypeError 1"]

@@ -28,6 +28,7 @@ from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.statemachine import commands as c
 from tq.statemachine.apply import encode_entry
+from tq.statemachine.views import task_findings
 from tq.store.memory import MemoryStore
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text()
@@ -327,7 +328,7 @@ def test_every_metric_has_help_and_a_base_unit(rig: Rig) -> None:
         assert "_ms" not in family.name
 
 
-def test_documentation_lists_exactly_the_metrics(rig: Rig) -> None:
+def test_documentation_lists_exactly_the_metrics(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     rig.broker.status.peer_statistics = lambda: {"n2": PEER_STATS}
     rig.broker.status.listener_status = lambda: {"certificate_ends_s": {"cert_file": 7}}
     # This gives the labelled metrics a sample.
@@ -339,6 +340,8 @@ def test_documentation_lists_exactly_the_metrics(rig: Rig) -> None:
         rig.broker.tick()
         rig.run()
     rig.submit(1)
+    group = {"type": "bill", "name": "charge", "error": "NameError", "count": 1, "example": "", "since": 0}
+    monkeypatch.setattr(task_findings._ErrorGroups, "largest", lambda _groups: [(number, [group]) for number in (0, 1)])
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
     real = []
     for family in rig.collect():

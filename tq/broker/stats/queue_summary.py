@@ -19,6 +19,7 @@ from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.blocked_schedules import BlockedSchedules
+from tq.broker.stats.task_findings import TaskFindings
 from tq.model import cbor
 from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
@@ -80,6 +81,7 @@ class QueueSummaryCache:
         self._queues: SortedDict = SortedDict()
         self._blocked = BlockedTasks()
         self._schedules = BlockedSchedules()
+        self._findings = TaskFindings()
         self._batched: set[str] = set()  # The manifests' batch types, which every change of a manifest replaces.
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
@@ -136,6 +138,7 @@ class QueueSummaryCache:
             self._names.clear()
             self._queues.clear()
             self._schedules = BlockedSchedules()
+            self._findings = TaskFindings()
             self._blocked = BlockedTasks()
         if (batched := machine.manifests.batched) is not self._batched and (batched or self._batched):
             self._batched = batched
@@ -179,11 +182,15 @@ class QueueSummaryCache:
         self._summary = QueueSummary(generation, start_index, created_ms, index, rows, encoded_rows)
 
     def _read_queues(self, queues: list[int]) -> Iterator[None]:
-        """Replace the cached rows of these queues and of those with blocked schedules, yielding after each chunk."""
+        """Replace the cached rows of these queues and of those whose schedules or findings may have changed."""
         previously_blocked = self._schedules.by_queue
         yield from self._schedules.advance(self._applier.txn, self._log_time.now_ms())
         if self._schedules.by_queue is not previously_blocked:
             queues = sorted({*queues, *(self._names.keys() & {*previously_blocked, *self._schedules.by_queue})})
+        earlier = self._findings.by_queue
+        yield from self._findings.refresh(self._applier.txn, self._clock.monotonic_ms())
+        if (findings := self._findings.by_queue) != earlier:
+            queues = sorted({*queues, *(self._names.keys() & {*earlier, *findings})})
         for queue in queues:
             self._queues.pop(self._names.pop(queue, None), None)
         # With a current time of 0, each oldest task's age is computed as 0. The real ages are filled in by `_refresh`.
@@ -199,7 +206,8 @@ class QueueSummaryCache:
                         blocked["running_calls"] = calls
                 if schedules := self._schedules.by_queue.get(queue):
                     blocked["blocked_schedules"] = schedules
-                row = cast(QueueView, {**blocked, **counts})  # In this order, the age remains the last field.
+                # In this order, the age remains the last field.
+                row = cast(QueueView, {**blocked, **findings.get(queue, {}), **counts})
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)
                 if queue in self._blocked.limited_queues or "running_calls" in row:

@@ -87,12 +87,12 @@ def replay(
 ) -> None:
     """Check that the local code can continue the unfinished durable tasks.
 
-    Run this before you deploy. It replays each task's step history, and lists the tasks that would diverge or fail,
-    with the location and arguments of the calls that have no record. It also lists compensations that the code cannot
-    run, including those of dead tasks. No step runs and nothing is written to the cluster, but your resources are
-    created and the code outside of steps does run.
+    Run this before you deploy. It replays each task's step history, and lists the tasks that would diverge, pause or
+    fail, with the location and arguments of the calls that have no record. It also lists compensations that the code
+    cannot run, including those of dead tasks. No step runs and nothing is written to the cluster, but your resources
+    are created and the code outside of steps does run.
 
-    The exit code is 1 if a task would diverge or fail, or a compensation could not run.
+    The exit code is 1 if a task would diverge, pause or fail, or a compensation could not run.
 
     Example: tq replay billing.tasks --queue billing
     """
@@ -128,7 +128,7 @@ def replay(
         render.print_document(
             {"counts": dict(counts), "tasks": render.to_json(findings), "notes": notes}, common.output
         )
-    if counts["diverges"] or counts["fails"]:
+    if counts["diverges"] or counts["pauses"] or counts["fails"]:
         raise typer.Exit(EXIT_FAILED)
 
 

@@ -10,7 +10,7 @@ from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CliEnv, CommonOptions, For
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion, filters
 from tq.cli.output import render
-from tq.model.divergence import ACTIONS
+from tq.model.divergence import ACTIONS, Cause
 from tq.util.quantities import pluralize
 
 if TYPE_CHECKING:
@@ -66,6 +66,7 @@ def resolve(
     you have deployed fixed code, instead of waiting for the next automatic try.
 
     A task also pauses if its worker cannot decode a value. Use skip to give up an invalid signal or awaited result.
+    A task with pause_on also pauses at a matching error, and continues when you deploy a fix.
 
     Example: tq resolve 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 use-recorded --all
     """
@@ -100,9 +101,9 @@ def resolve(
 
 
 def _print_divergences(env: CliEnv, client: Client, output: Format) -> None:
-    """List the durable tasks that are paused because their code no longer matches their step history.
+    """List the durable tasks that are paused.
 
-    Tasks with the same mismatch share one row, which has their number and the ID of the oldest.
+    Tasks with the same mismatch or error share one row, which has their number and the ID of the oldest.
     """
     from tq.client.operations.durable_tasks import divergence_key
 
@@ -121,4 +122,5 @@ def _print_divergences(env: CliEnv, client: Client, output: Format) -> None:
     if not rows and output is Format.TABLE:
         print_message("no task is paused")
         return
-    render.print_rows(env, output, sorted(rows.values(), key=lambda row: -row["tasks"]), COLUMNS)
+    columns = (*COLUMNS, "detail") if any(row["cause"] == Cause.ERROR for row in rows.values()) else COLUMNS
+    render.print_rows(env, output, sorted(rows.values(), key=lambda row: -row["tasks"]), columns)

@@ -189,7 +189,7 @@ class Renderer:
         match problem.code:
             case "dead":
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
-            case "diverged":  # Durable tasks are paused, because their code no longer matches their step history.
+            case "diverged" | "error_pause":
                 return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
             case "schedule_blocked":
                 return f"{self.root}/tasks/{problem.about}"
@@ -406,7 +406,7 @@ REASONS: Final = {
     "unneeded": "error handler not needed: nothing failed",
     "members": "some members did not complete",
     "replaced": "replaced by a newer task",
-    "diverged": "paused: its code no longer matches its step history, or a value cannot be decoded",
+    "diverged": "paused until a deploy or an operator resolves the cause",
     "asleep": "suspended: sleeping, or waiting for a task or promise",
     "cleanup": "cleaning up: waiting for its children and compensations",
     "unanswered": "promise waiting to be completed",

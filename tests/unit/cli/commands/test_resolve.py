@@ -47,3 +47,10 @@ def test_status_shows_the_divergence_and_running_steps() -> None:
     output = run(FakeClient(get=info, steps=StepPage([], None)), "status", ID).stdout
     assert DIVERGENCE.message in output
     assert "call_warehouse" in output
+
+
+def test_tasks_that_errors_have_paused_are_listed_by_class_and_location() -> None:
+    details = ["KeyError at shop.py:7: 'ana'", "KeyError at shop.py:7: 'bo'", "NameError at shop.py:9: amuont"]
+    tasks = [attrs.evolve(PAUSED, divergence=DivergenceInfo(1, "charge", (), "error", 0, text)) for text in details]
+    rows = run(FakeClient(durable_tasks=DurablePage(tasks, None)), "resolve").stdout.splitlines()[-2:]
+    assert [detail in row for detail, row in zip(details[1:], rows, strict=True)] == [True, True]

@@ -32,3 +32,9 @@ def test_actions_that_may_repeat_a_step_ask_for_confirmation(
 def test_page_links_to_the_awaiting_task() -> None:
     parent = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91"
     assert f'/tasks/{parent}"' in page(awaited_by=(parent,))
+
+
+def test_pause_at_an_error_offers_only_another_try() -> None:
+    divergence = DivergenceInfo(1, "charge", (), "error", message="`charge` raised NameError at shop.py:7")
+    shown = page(permitted={"resolve_task"}, durable_status="paused", reason="diverged", divergence=divergence)
+    assert (shown.count("/do/resolve_task"), "NameError at shop.py:7" in shown, "matches" in shown) == (1, True, False)
