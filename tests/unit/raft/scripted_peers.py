@@ -70,8 +70,10 @@ class ScriptedPeers:
     # ---- input -------------------------------------------------------------------------------------
 
     def receive(self, peer: str, *incoming: Message) -> None:
+        """Deliver messages from the data directory that the node lists for ``peer``, if any."""
+        record = self.node.membership.records.get(peer)
         for message in incoming:
-            self.node.receive(peer, messages.encode(message))
+            self.node.receive(peer, messages.encode(message), record.incarnation if record else None)
 
     def sync(self) -> None:
         self.journal.sync()

@@ -133,8 +133,18 @@ async def stubborn() -> str:
     return "done"
 
 
-def test_suspended_task_starts_no_further_step(broker: MemoryBroker) -> None:
-    assert stubborn.submit().result(timeout=200) == "done"
+@app.task
+def stubborn_in_a_thread() -> str:
+    try:
+        sleep(100)
+    except BaseException:  # noqa: BLE001  # this also catches the suspension
+        step(lambda: done.append("late"), name="notify")()
+    return "done"
+
+
+@pytest.mark.parametrize("task", [stubborn, stubborn_in_a_thread], ids=["async", "def"])
+def test_suspended_task_starts_no_further_step(broker: MemoryBroker, task: Any) -> None:
+    assert task.submit().result(timeout=200) == "done"
     assert done == []
 
 

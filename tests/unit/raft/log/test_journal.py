@@ -247,6 +247,16 @@ def test_the_commit_index_is_stored_with_the_next_entries():
     assert reopened(disk).commit_index == 4
 
 
+def test_a_new_segment_commits_no_entries():
+    disk = SimDisk()
+    journal = open_test_journal(disk)
+    fill(journal, 4)
+    journal.set_commit(4)
+    fill(journal, 40)
+    assert journal.statistics().segments > 1
+    assert reopened(disk).commit_index == 4
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
     """H5: an entry that a majority committed may be unsynced locally, so the stored index must not cover it."""

@@ -10,7 +10,7 @@ from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append
 from tq.errors import Backpressure, DataDamaged, InternalError, InvalidRequest, NotLeader
 from tq.raft.log import voter_lists
 from tq.raft.log.voter_lists import PATH, MembershipHistory, MembershipList
-from tq.raft.messages import Append, PreVote, Removed, Stale
+from tq.raft.messages import Append, PreVote, PreVoteReply, Removed, Stale
 from tq.raft.pysyncobj_adapter import Role
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
@@ -269,6 +269,17 @@ def test_candidate_uses_majority_of_latest_list(harness):
     harness.sent()
     harness.wait(1.3)
     assert [peer for peer, _ in harness.sent_of_type(PreVote)] == FIVE[1:]
+
+
+def test_prevotes_need_a_majority_of_the_latest_list(harness):
+    harness.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
+    harness.sync()
+    harness.wait(1.3)
+    _, request = harness.sent_of_type(PreVote)[0]
+    harness.receive("n2", PreVoteReply(request.term, request.round, True))
+    assert harness.syncobj_role is Role.FOLLOWER
+    harness.receive("n4", PreVoteReply(request.term, request.round, True))
+    assert harness.syncobj_role is Role.CANDIDATE
 
 
 def test_uncommitted_list_applies_after_restart(harness):

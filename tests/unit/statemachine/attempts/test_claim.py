@@ -221,3 +221,16 @@ def test_claim_checks_aged_tasks_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(priority_aging, "_read_first_task", lambda *at: lookups.append(at) or first(*at))
     assert [id for id, _ in driver.claim(50)] == [id_of(n) for n in range(50)]
     assert len(lookups) <= 2 * 20 + 50, "for each type, and each grant"
+
+
+def test_overdue_task_of_a_paused_queue_is_not_granted() -> None:
+    driver = Driver()
+    driver.open_session()
+    driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["wait_max_ms", 1_000]]))
+    driver.submit(*range(priority_aging.AGED_GRANT_INTERVAL))
+    driver.now_ms += 5_000
+    driver.claim(priority_aging.AGED_GRANT_INTERVAL - 1)  # The next grant would be decided by aging.
+    driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["paused", True]]))
+    assert [grant for _ in range(10) for grant in driver.claim()] == []
+    driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["paused", False]]))
+    assert len(driver.claim()) == 1

@@ -65,6 +65,17 @@ def test_append_with_another_fencing_token_is_stale() -> None:
     assert not queries.read_steps(d.txn, id_of(1), b"")[0]
 
 
+@pytest.mark.parametrize(("has_progressed", "attempt"), [(False, 2), (True, 1)])
+def test_only_progress_resets_the_attempt_count(has_progressed: bool, attempt: int) -> None:
+    d, fence = running()
+    d.fail(id_of(1), fence)
+    d.now_ms += limits.HOUR_MS
+    d.advance(c.Timer.DUE)
+    [(id, fence)] = d.claim()
+    assert d.execute(c.Remember([[id, fence, 0, b"a", None, has_progressed]]))[1] == [APPLIED]
+    assert d.view(1)["attempt"] == attempt
+
+
 def test_explain_warns_near_step_limit() -> None:
     d, fence = running()
     remember(d, fence, 0, *[b"a"] * 999)

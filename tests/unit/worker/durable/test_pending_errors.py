@@ -147,3 +147,19 @@ def test_error_is_retried_if_only_a_sibling_starts_a_new_asyncio_task(is_durable
     task.fails(order)
     task.completes(order)
     assert effects == ["reserve", "notify", "reserve"]
+
+
+@both_decorators
+def test_error_is_retried_if_the_parent_continues_before_it_awaits_the_branch(is_durable: bool) -> None:
+    async def order() -> None:
+        await work("check")
+        reservation = asyncio.create_task(flaky("reserve"))
+        await asyncio.sleep(1)
+        await work("notify")
+        await reservation
+
+    effects.clear()
+    task = Deployment("asyncio", is_durable=is_durable)
+    task.fails(order)
+    task.completes(order)
+    assert effects == ["check", "reserve", "notify", "reserve"]
