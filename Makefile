@@ -25,6 +25,8 @@ LINKS ?=
 HOSTS ?=
 RETRY ?=
 QUICK ?=
+ONLY ?=
+SEARCH ?=
 TESTS ?=
 STAGE ?=
 PYTEST_OPTIONS ?=
@@ -137,8 +139,8 @@ soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MI
 powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
 	$(BIN)/python -m tests.system.powerloss
 
-mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10] [QUICK=1]
-	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES) $(if $(QUICK),--quick)
+mutants: $(INSTALLED)  ## break a copy of the code with each mutation, and require its recorded test to fail [ONLY=name] [SEARCH=1] [QUICK=1]
+	$(BIN)/python -m tests.tools.mutants $(if $(ONLY),--only "$(ONLY)") $(if $(SEARCH),--search) $(if $(QUICK),--quick)
 
 ## Measure
 .PHONY: bench bench-docs bench-peers

@@ -1,8 +1,11 @@
 """Mutation testing: applies each mutation to a copy of the source and checks that a test catches it.
 
-Run it with ``make mutants``. ``caught.json`` lists the test that last caught each mutation. That test runs first, which
-takes seconds. If it passes, the changed files' unit tests run, and then the mutation's suites, until one fails. The
-exit status is 1 if a mutation survives, which means that the tests have a gap.
+Run it with ``make mutants``. ``caught.json`` records a test for each mutation. That test must pass without the mutation
+and fail with it. The exit status is 1 if a mutation survives.
+
+``--search`` looks for another test if a mutation has no record or survives its recorded test, and records that one. It
+tries the changed files' unit tests, and then the mutation's suites. A mutation that survives those reveals a gap in the
+tests.
 
 ``--quick`` checks the selection of ``make test`` instead. A mutation then counts as a survivor only if the quick tests
 of its package miss it and a test in ``costly_tests.txt`` catches it. ``make test-costs`` returns that test to the quick
@@ -12,117 +15,85 @@ suite.
 from __future__ import annotations
 
 import argparse
-import json
-import random
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 from tests.support.suites import COSTLY_TESTS_FILE, function_id
-from tests.tools.mutants import cluster, durable_state, raft, steps
-from tests.tools.mutants.plant import Mutant, plant
-from tests.tools.mutants.suites import CAUGHT, Failure, Suite, Tests, read_caught, single_test, sources
-
-MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
-    **dict.fromkeys(raft.MUTANTS, raft.SUITES),
-    **dict.fromkeys(cluster.MUTANTS, cluster.SUITES),
-    **dict.fromkeys(steps.MUTANTS, steps.SUITES),
-    **dict.fromkeys(durable_state.MUTANTS, durable_state.SUITES),
-}
-RANDOM_SUITE = 1
-"""The index of the randomized suite in a mutation's suites."""
-PACKAGE_TESTS = {
-    "app": ["tests/unit/app/durable/"],
-    "statemachine": ["tests/unit/statemachine/", "tests/simulation/statemachine/test_scripts.py"],
-    "worker": ["tests/unit/worker/durable/", "tests/unit/app/durable/"],
-}
-"""The tests for the mutations in a package, if they are not its directory in ``tests/unit/``."""
+from tests.tools.mutants.catalog import MUTANTS, RANDOM_SUITE, all_suites, unit_suites
+from tests.tools.mutants.plant import Mutant, planted
+from tests.tools.mutants.suites import Failure, Suite, read_caught, require_passing, single_test, sources, write_caught
 
 
-def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
-    """Yield the suites for a mutation in the order in which to try them."""
-    if by:
-        yield single_test(by)
-    for path in dict.fromkeys([change.path for change in mutant.changes]):
-        package, _, name = path.removeprefix("tq/").rpartition("/")
-        own = f"tests/unit/{package}/test_{name}"
-        if (copy / own).exists():
-            yield Tests((own,))
-    yield from MUTANTS[mutant]
+def run(copy: Path, mutants: list[Mutant], caught: dict[str, str], mode: str = "recorded") -> list[str]:
+    """Try each mutation, and return the names of the survivors. New catches are added to ``caught``."""
+    costly = COSTLY_TESTS_FILE.read_text("utf-8").splitlines()
+    passing = {caught[mutant.name] for mutant in mutants if mutant.name in caught and mode != "random"}
+    print(f"running {len(passing)} recorded tests without a mutation", flush=True)
+    require_passing(copy, passing)
+    survivors = []
+    for number, mutant in enumerate(mutants, 1):
+        print(f"{number}/{len(mutants)} {mutant.name}", flush=True)
+        began_s = time.monotonic()
+        suites = select_suites(copy, mutant, caught.get(mutant.name), mode, costly)
+        with planted(copy, mutant.name, mutant.changes):
+            failure = find_failure(suites, copy)
+        if failure:
+            require_passing(copy, {failure.by} - passing)
+            passing.add(failure.by)
+            caught[mutant.name] = failure.by
+        outcome = f"{failure.by}: {failure.why}" if failure else "NOT CAUGHT"
+        print(f"    {outcome} ({time.monotonic() - began_s:.0f} s)", flush=True)
+        needs_costly_test = failure is not None and function_id(failure.by) in costly
+        if needs_costly_test if mode == "quick" else failure is None:
+            survivors.append(mutant.name)
+    return survivors
 
 
-def unit_suites(mutant: Mutant, by: str | None, costly: list[str]) -> Iterator[Suite]:
-    """Yield the quick tests of a mutation's packages, and then the tests that were too costly to be among them."""
-    if by and by.startswith("tests/unit/") and function_id(by) not in costly:
-        yield Tests(("--suite=quick", by))
-    packages = {change.path.split("/")[1] for change in mutant.changes}
-    paths = tuple(
-        path for package in sorted(packages) for path in PACKAGE_TESTS.get(package, [f"tests/unit/{package}/"])
-    )
-    yield Tests(("--suite=quick", *paths))
-    yield Tests(("--suite=unit", "-m", "not (slow or hypothesis)", *paths))
+def select_suites(copy: Path, mutant: Mutant, by: str | None, mode: str, costly: list[str]) -> Iterable[Suite]:
+    match mode:
+        case "search":
+            return all_suites(copy, mutant, by)
+        case "quick":
+            return unit_suites(mutant, by, costly)
+        case "random":
+            return [MUTANTS[mutant][RANDOM_SUITE]]
+        case _:
+            return [single_test(by)] if by else []
 
 
-def find_failure(copy: Path, mutant: Mutant, tried: Iterable[Suite]) -> Failure | None:
-    """Apply a mutation, return the first failure or None, and restore the source."""
-    before = plant(copy, mutant.name, mutant.changes)
-    try:
-        return next((failure for suite in tried if (failure := suite.run(copy)) is not None), None)
-    finally:
-        for file, text in before.items():
-            file.write_text(text)
+def find_failure(suites: Iterable[Suite], copy: Path) -> Failure | None:
+    return next((failure for suite in suites if (failure := suite.run(copy))), None)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.mutants", description=__doc__)
-    parser.add_argument("--only", help="run only mutations whose name contains this text")
-    parser.add_argument(
-        "--minutes", type=float, default=float("inf"), help="start no further mutation after this many minutes"
-    )
+    parser.add_argument("--only", default="", help="run only mutations whose name contains this text")
     modes = parser.add_mutually_exclusive_group()
-    modes.add_argument("--random", action="store_true", help="use only the randomized suites; takes hours")
-    modes.add_argument("--quick", action="store_true", help="find mutations that only a costly unit test catches")
+    for mode, purpose in (
+        ("search", "find and record a test for each mutation that needs one"),
+        ("random", "use only the randomized suites; takes hours"),
+        ("quick", "find mutations that only a costly unit test catches"),
+    ):
+        modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, default="recorded", help=purpose)
     options = parser.parse_args()
-    chosen = [mutant for mutant in MUTANTS if not options.only or options.only in mutant.name]
-    random.shuffle(chosen)  # Repeated short runs then cover all mutations eventually.
-    caught = read_caught()
-    costly = COSTLY_TESTS_FILE.read_text("utf-8").splitlines()
-    survivors = []
-    new_tests: set[str] = set()
-    tried_count = caught_count = 0
-    end_s = time.monotonic() + options.minutes * 60
-    with sources() as copy:
-        for mutant in chosen:
-            if time.monotonic() > end_s:
-                break
-            began_s = time.monotonic()
-            by = caught.get(mutant.name)
-            if options.quick:
-                failure = find_failure(copy, mutant, unit_suites(mutant, by, costly))
-                has_survived = failure is not None and function_id(failure.by) in costly
-            else:
-                tried = [MUTANTS[mutant][RANDOM_SUITE]] if options.random else suites(copy, mutant, by)
-                failure = find_failure(copy, mutant, tried)
-                has_survived = failure is None
-            caught_count += failure is not None and not has_survived
-            tried_count += 1
-            print(f"{tried_count}/{len(chosen)} {mutant.name} ({time.monotonic() - began_s:.0f} s)")
-            print(f"    {f'{failure.by}: {failure.why}' if failure else 'NOT CAUGHT'}", flush=True)
-            if has_survived:
-                survivors.append(mutant.name)
-            if failure and failure.by and failure.by != by and not options.random:
-                caught[mutant.name] = failure.by
-                new_tests |= {failure.by} if "::" in failure.by else set()
-                names = {entry.name for entry in MUTANTS}
-                current = {name: by for name, by in sorted(caught.items()) if name in names}
-                CAUGHT.write_text(json.dumps(current, indent=1, ensure_ascii=False) + "\n", "utf-8")
-        baseline_failure = Tests(tuple(sorted(new_tests))).run(copy) if new_tests else None
-    if baseline_failure is not None:
-        sys.exit(f"{baseline_failure.by} also fails without a mutation: {baseline_failure.why}")
-    print(f"{caught_count} of {tried_count} caught; {len(chosen) - tried_count} were not tried")
+    chosen = [mutant for mutant in MUTANTS if options.only in mutant.name]
+    if not chosen:
+        parser.error(f"no mutation has {options.only!r} in its name")
+    names = {mutant.name for mutant in MUTANTS}
+    caught = {name: by for name, by in read_caught().items() if name in names}
+    try:
+        with sources() as copy:
+            survivors = run(copy, chosen, caught, options.mode)
+    finally:
+        if options.mode in ("search", "quick"):  # An interrupted search keeps what it has found.
+            write_caught(caught)
+    print(f"{len(survivors)} of {len(chosen)} mutations survived")
     for name in survivors:
         print(f"survived: {name}")
+    if survivors and options.mode == "recorded":
+        print("Run `make mutants SEARCH=1 ONLY='NAME'` to find another test that catches a mutation, or write one.")
     return 1 if survivors else 0
 
 

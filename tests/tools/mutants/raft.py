@@ -33,7 +33,7 @@ SUITES: tuple[Suite, ...] = (
     Tests(
         (
             "tests/simulation/cluster/test_raft_random.py::test_short",
-            "tests/simulation/cluster/test_raft_membership.py::test_an_operator_gets_what_he_wants_when_the_trouble_ends",
+            "tests/simulation/cluster/test_raft_membership.py::test_membership_converges_after_faults_end",
         )
     ),
 )
@@ -597,7 +597,7 @@ MUTANTS = (
         ),
     ),
     mutant(
-        "followers receive unsynced entries",
+        "non-voters receive unsynced entries",
         (
             "leader.py",
             "progress.next_index <= journal.durable_index:\n                first",

@@ -10,12 +10,11 @@ SUITES: tuple[Suite, ...] = (
         (
             "tests/unit/app/durable/test_step.py",
             "tests/unit/app/durable/test_await_tasks.py",
-            "tests/unit/app/durable/test_step_random.py",
-            "tests/unit/app/durable/test_random_programs.py",
             "tests/unit/app/durable/test_replay.py",
             "tests/unit/testing/test_crashes.py",
         )
     ),
+    Tests(("tests/unit/app/durable/test_step_random.py", "tests/unit/app/durable/test_random_programs.py")),
 )
 
 
@@ -27,6 +26,7 @@ MUTANTS = (
     _steps(
         "identical step calls share one record",
         ("worker/durable/step_log.py", "self._call_counts[key] = count + 1", "self._call_counts[key] = 0"),
+        ("app/durable/step_call.py", " and self._sequencer.matcher.is_taken(self.key):", " and False:"),
     ),
     _steps(
         "the next step starts before the previous result is stored",

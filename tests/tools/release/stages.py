@@ -9,6 +9,7 @@ from pathlib import Path
 import attrs
 
 from tests.tools import dependency_bounds
+from tests.tools.mutants.suites import read_caught
 from tests.tools.release.pythons import supported_pythons
 
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
@@ -58,11 +59,13 @@ def list_stages() -> list[Stage]:
     pythons = supported_pythons()[::-1]
     other_tests = (f"--ignore={path}" for path in UPGRADE_TESTS + SIMULATION_TESTS + SYSTEM_TESTS)
     guide = "tests/integration/celery_guide/"
+    catching_modules = tuple(sorted({by.partition("::")[0] for by in read_caught().values()}))
     return [
         Stage("upgrades", _release_tests(*UPGRADE_TESTS), UPGRADE_TESTS),
         Stage("deployments", _release_tests(*SYSTEM_TESTS), SYSTEM_TESTS),
         Stage("integration", _release_tests(*other_tests), ("tests/",), documents=("docs/", "README.md")),
         Stage("simulations", _release_tests(*SIMULATION_TESTS), SIMULATION_TESTS),
+        Stage("mutants", _make("mutants", "ONLY=", "SEARCH="), catching_modules),
         Stage("compat", _make("test-compat"), documents=(DIFFERENCES,)),
         Stage("celery-guide", _make("celery-guide"), (guide,)),
         Stage("bounds", _make("test-bounds"), dependency_bounds.TESTS),

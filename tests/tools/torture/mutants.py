@@ -4,7 +4,7 @@ Each mutation is a small edit to a copy of the source. The torture run of that c
 violation, a process that exits, or tasks that do not drain. The unchanged copy must pass first. A mutation whose text
 no longer appears in the source is an error and must be rewritten.
 
-This is not part of the test suite, because each mutation takes half a minute.
+Each mutation takes half a minute, so the release tests run only one.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,9 +19,9 @@ from pathlib import Path
 
 import attrs
 
-from tests.tools.mutants.plant import plant
+from tests.tools.mutants.plant import planted
+from tests.tools.mutants.suites import sources
 
-ROOT = Path(__file__).resolve().parents[3]
 SEED = 1
 
 
@@ -383,57 +382,50 @@ MUTANTS = (
 )
 
 
-def copy_of_source(folder: Path) -> None:
-    for part in ("tq", "tests", "cluster"):
-        shutil.copytree(ROOT / part, folder / part, ignore=shutil.ignore_patterns("__pycache__"))
-
-
-def run(folder: Path, seconds: float, nodes: int) -> tuple[int, str]:
+def run(mutant: Mutant, seconds: float, scratch: Path) -> tuple[int, str]:
+    """Torture a mutated copy of the source, and return the exit status and the output. Data goes to ``scratch``."""
     argv = [sys.executable, "-m", "tests.tools.torture", "--minutes", str(seconds / 60), "--seed", str(SEED)]
-    argv += ["--nodes", str(nodes), "--fixed-members"]
-    environ = {**os.environ, "PYTHONPATH": str(folder), "TMPDIR": str(folder), "TQ_TORTURE_DRAIN_SECONDS": "60"}
-    process = subprocess.run(argv, cwd=folder, env=environ, capture_output=True, text=True, check=False)
+    argv += ["--nodes", str(mutant.nodes), "--fixed-members"]
+    with sources() as copy, planted(copy, mutant.name, mutant.edits):
+        environ = {**os.environ, "PYTHONPATH": str(copy), "TMPDIR": str(scratch), "TQ_TORTURE_DRAIN_SECONDS": "60"}
+        process = subprocess.run(argv, cwd=copy, env=environ, capture_output=True, text=True, check=False)
     return process.returncode, process.stdout + process.stderr
 
 
-def describe_failure(output: str) -> str:
-    """Return a short description of how the run detected the mutation."""
+def describe_failure(output: str) -> str | None:
+    """Return a short description of how the run detected the mutation, or None if the runner itself failed."""
     breaches = re.search(r"^breaches: (.*)$", output, re.MULTILINE)
     if breaches:
         return f"the checker: {breaches[1]}"
-    lines = output.strip().splitlines()
-    failed = next((line for line in lines if "TortureFailed:" in line or "ProcessFailed:" in line), lines[-1])
+    failed = re.search(r"(?:TortureFailed|ProcessFailed): (.*)", output)
+    if failed is None:
+        return None
     reason = re.findall(r"\| *(?:\|? *)((?:AssertionError|\w+Error): .*|tq broker: .*)", output)
-    return failed.split(": ", 1)[-1] + (f" ({reason[-1]})" if reason else "")
+    return failed[1] + (f" ({reason[-1]})" if reason else "")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.torture.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", help="the mutations to run; `none` is the unchanged source")
+    parser.add_argument("names", nargs="*", help="the mutations to run; defaults to all")
     parser.add_argument("--seconds", type=float, default=20.0, help="the duration of each run, excluding the drain")
     options = parser.parse_args()
-    unknown = set(options.names) - {"none"} - {mutant.name for mutant in MUTANTS}
+    unknown = set(options.names) - {mutant.name for mutant in MUTANTS}
     if unknown:
         parser.error(f"no such mutant: {', '.join(sorted(unknown))}")
+    chosen = [mutant for mutant in MUTANTS if not options.names or mutant.name in options.names]
+    sizes = sorted({mutant.nodes for mutant in chosen})
+    baselines = [Mutant("none", "the unchanged source must pass", (), nodes) for nodes in sizes]
     missed = 0
-    baselines = [Mutant("none", "the unchanged source must pass", (), nodes) for nodes in (1, 3)]
-    for mutant in (*baselines, *MUTANTS):
-        if options.names and mutant.name not in options.names:
-            continue
-        with tempfile.TemporaryDirectory(prefix="tq-mutant-") as name:
-            folder = Path(name)
-            copy_of_source(folder)
-            plant(folder, mutant.name, mutant.edits)
-            code, output = run(folder, options.seconds, mutant.nodes)
-            is_expected = (code == 0) == (not mutant.edits)
-            missed += not is_expected
-            summary = "passed" if code == 0 else describe_failure(output)
-            print(
-                f"{'ok    ' if is_expected else 'WRONG '} {mutant.name}: {mutant.what}\n         {summary}", flush=True
-            )
-            if code != 0 and not mutant.edits:
-                print(output)
-    print("every mutation was caught" if not missed else f"{missed} runs had the wrong outcome")
+    for mutant in (*baselines, *chosen):
+        with tempfile.TemporaryDirectory(prefix="tq-mutant-") as scratch:
+            code, output = run(mutant, options.seconds, Path(scratch))
+        summary = "passed" if code == 0 else describe_failure(output)
+        if summary is None or (code != 0 and not mutant.edits):
+            sys.exit(f"{output}\nthe run for {mutant.name!r} failed without detecting a mutation. Fix that first")
+        has_survived = code == 0 and bool(mutant.edits)
+        missed += has_survived
+        print(f"{'WRONG ' if has_survived else 'ok    '} {mutant.name}: {mutant.what}\n         {summary}", flush=True)
+    print(f"{missed} of {len(chosen)} mutations survived")
     return int(missed > 0)
 
 

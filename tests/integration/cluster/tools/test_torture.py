@@ -6,12 +6,14 @@ import os
 import random
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.integration.cluster.processes import ROOT
 from tests.support.fault_injection.machine import skip_reason
 from tests.system.hosts import network
+from tests.tools.torture import mutants
 from tests.tools.torture.run import Report, torture
 from tq.bench.processes import Sandbox
 
@@ -41,6 +43,15 @@ def run(sandbox: Sandbox, nodes: int) -> Report:
 def test_nothing_is_lost_under_kills_and_pauses(sandbox: Sandbox) -> None:
     report = run(sandbox, 1)
     assert report.faults["kill broker"] > 0
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_run_fails_if_tasks_get_the_wrong_results(tmp_path: Path) -> None:
+    [mutant] = [mutant for mutant in mutants.MUTANTS if mutant.name == "results-mixed"]
+    status, output = mutants.run(mutant, 10, tmp_path)
+    assert status == 1, output
+    assert "BREACH outcome" in output
 
 
 @pytest.mark.skipif(
