@@ -35,6 +35,13 @@ from tq.testing.quiescence import BACKGROUND_TIMERS
 START_MS = 1_700_000_000_000
 QUEUES = ["q1", "q2"]
 TYPES = ["a", "b"]
+RUN_OPTIONS = (
+    [],
+    [[250, None, None]],
+    [],
+    [[None, 3_000, list(Retry())]],
+    [[0, 60_000, list(Retry(attempts_max=2))]],
+)
 SESSIONS = [name.ljust(16, b"\0") for name in (b"session-1", b"session-2")]
 LAST = b"last session".ljust(16, b"\0")
 IDLE = b"idle session".ljust(16, b"\0")
@@ -434,7 +441,11 @@ class CommandGenerator:
             Outcome.FOLLOW: lambda: [self.pick(self.pick(*self.tasks(State.RUNNING)).id, *self.known()[-3:]), "="],
             Outcome.WAIT: lambda: self.wait(task),
             Outcome.PAUSE: lambda: self.divergence(self.step_count(task)).to_body(),
-            Outcome.CONTINUE: lambda: ["t", b"run %d" % task.fence],
+            Outcome.CONTINUE: lambda: [
+                "t",
+                b"run %d" % task.fence,
+                *RUN_OPTIONS[task.fence // 1024 % len(RUN_OPTIONS)],
+            ],
             Outcome.LIMITED: lambda: [self.pick([], [], uses_to_wire(self.uses())), self.pick(None, self.wait(task))],
         }
         return int(outcome), bodies.get(outcome, lambda: None)()

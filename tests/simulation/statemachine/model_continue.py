@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from typing import TYPE_CHECKING, Any
 
-from tq.model.task_spec import encode, parse
+from tq.model.task_spec import Retry, encode, parse
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
@@ -15,6 +15,10 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     headers = dict(task.spec.headers)
     headers["tq-run"] = str(int(headers.get("tq-run", 1)) + 1)
     changes = {"content_type": body[0], "payload": body[1], "headers": tuple(sorted(headers.items()))}
+    priority, timeout_ms, retry = body[2] if len(body) > 2 else (None, None, None)
+    options = {"priority": priority, "timeout_ms": timeout_ms, "retry": retry and Retry(*retry)}
+    options = {name: value for name, value in options.items() if value is not None}
+    changes |= options
     raw = encode(parse(task.raw)._replace(**changes))
     if model.read_spec(raw) is None:
         model.fail(task, "failed", permanent="futile")
@@ -22,6 +26,7 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     finished_run = copy.copy(task)
     task.first_spec = task.first_spec or task.spec
     task.raw, task.spec = raw, task.spec._replace(inputs=(), **changes)
+    task.options = task.options._replace(**options)
     task.watched = None
     model.end_lease(task, "continued")
     model.inputs.release_all(finished_run)

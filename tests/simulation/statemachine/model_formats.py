@@ -44,6 +44,7 @@ LONGER_BODIES = {
     (Outcome.FAIL, 5): 6,
     (Outcome.FAIL, 6): 6,
     (Outcome.WAIT, 5): 5,
+    (Outcome.CONTINUE, 3): 11,
 }  # By outcome and length
 FILTERS = {5: 1, 12: 2, 13: 3, 14: 4}  # By length
 FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
@@ -59,7 +60,7 @@ def _content_formats(command: Any) -> Iterator[int]:
             yield from [format_ for name in options if getattr(spec, name) is not Spec._field_defaults[name]]
     match command:
         case c.FormatUpgrade():
-            yield 10
+            yield 11
         case c.Audited():
             yield needed_format(decode(command.command))
         case c.Report():

@@ -145,7 +145,7 @@ def bodies(outcome: Outcome) -> st.SearchStrategy[Any]:
     if outcome is Outcome.PAUSE:
         return st.sampled_from([[position, "charge", ["refund"], "blocked", 1, "", []] for position in (0, 0, 1)])
     if outcome is Outcome.CONTINUE:
-        return st.sampled_from([["text/plain", b""], ["text/plain", b"x"]])
+        return st.sampled_from([["text/plain", b""], ["text/plain", b"x"], ["text/plain", b"", [0, 5_000, None]]])
     if outcome is Outcome.LIMITED:  # test_model_everything.py covers the limits themselves.
         return st.tuples(st.just([]), st.none() | bodies(Outcome.WAIT)).map(list)
     return st.none()

@@ -13,6 +13,7 @@ import attrs
 from tq.model import signal_record, step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.enums import RUN_HEADER, Outcome, ReportOutcome
+from tq.model.run_options import RunOptions
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.protocol.grants import GrantRow, StepLogPage
@@ -21,6 +22,7 @@ from tq.sim.workload.accounts import QUEUE, SIGNAL_NAME, TYPE
 from tq.sim.workload.session_worker import Run, SessionWorker
 from tq.sim.workload.shared import Workload
 
+PRIORITIES: Final = (220, 150, 10)  # The priorities to which a task changes when it continues as new.
 ROWS_PER_RUN: Final = 3
 SLOTS: Final = 2
 JSON: Final = "application/json"
@@ -64,7 +66,9 @@ class AccountWorker(SessionWorker[_Run]):
             name = f"{run.number}.{len(run.entries)}"
             self._report(run, Outcome.PAUSE, Divergence(len(run.entries) - 1, name, [name], Cause.BLOCKED).to_body())
         elif len(run.entries) >= ROWS_PER_RUN:
-            self._report(run, Outcome.CONTINUE, [JSON, _encode_ledger(run)])
+            has_options = run.number % 2 and not self.workload.is_old_format
+            options = [list(RunOptions(priority=PRIORITIES[run.number // 2 % len(PRIORITIES)]))] if has_options else []
+            self._report(run, Outcome.CONTINUE, [JSON, _encode_ledger(run), *options])
         elif run.entries and not is_draining and self.chance(15):
             # Unread signals that came with a task to start must then move to that task.
             self._report(run, Outcome.COMPLETE, [JSON, _encode_ledger(run)])

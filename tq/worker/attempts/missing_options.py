@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tq.model.declared_options import WORKER_KEYS, DeclaredOptions
+from tq.model.enums import RUN_HEADER
 from tq.model.manifest import Manifest
 from tq.model.task_spec import Spec
 
@@ -39,6 +40,8 @@ class MissingOptions:
             if not self._is_published:
                 hint += ", or use `App(publish_options=True)`"
                 del self.by_type[spec.type]
+            if RUN_HEADER in dict(spec.headers):
+                hint += ". A running loop can change some with `options(...).continue_as_new(...)`"
             names = [name for name in missing if name not in keys]
             self._log_event(
                 MISSING_OPTIONS_EVENT, {"type": spec.type, "id": spec.id.hex(), "options": names, "hint": hint}

@@ -9,7 +9,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from tq import App, Fatal, NotInHandler, TaskFailed, WaitTimeout, current, first, sleep, step
+from tq import App, Fatal, NotInHandler, Retry, TaskFailed, WaitTimeout, current, first, sleep, step
 from tq.testing import crash_at_each_step, inline, memory_broker
 
 app = App()
@@ -173,3 +173,53 @@ def test_promise_without_a_key_is_closed_with_its_run(
         review.submit(1)
         broker.advance(600)
         assert [promise.state for promise in broker.client.list(type="approval").tasks] == states
+
+
+def declare_loop(**options):
+    """Declare a loop whose second run has the options, and whose third run fails or takes 40 seconds."""
+    app = App(edition=2027)
+
+    @app.durable_task(name="loop", priority=10, timeout=50)
+    async def loop(run: int, then: str) -> None:
+        if run < 3:
+            (loop.options(**options) if run == 1 else loop).continue_as_new(run + 1, then)
+        if then == "fail":
+            raise ConnectionError
+        await asyncio.sleep(40)
+
+    return app, loop
+
+
+@pytest.mark.parametrize("has_queue_defaults", [False, True])
+@pytest.mark.parametrize(
+    "retry", [Retry(), Retry(max_attempts=3, backoff_base=1000, jitter=0, cap=1000)], ids=["5", "3"]
+)
+def test_new_options_apply_to_all_later_runs(retry: Retry, has_queue_defaults: bool) -> None:
+    app, loop = declare_loop(priority=220, retry=retry)
+    with memory_broker() as broker:
+        if has_queue_defaults:
+            broker.client.set_queue("default", retry=Retry(max_attempts=1))
+        broker.run(app)
+        handle = loop.submit(1, "fail")
+        broker.advance(1500)
+        assert (handle.status().state == "dead") == (retry == Retry())
+        broker.advance(1500)
+        status = handle.status()
+        assert (status.state, status.attempt, status.priority, status.timeout) == ("dead", retry.max_attempts, 220, 50)
+
+
+@pytest.mark.parametrize(("timeout", "state"), [(30, "dead"), (45, "completed")])
+def test_new_timeout_replaces_the_old_one(timeout: int, state: str) -> None:
+    app, loop = declare_loop(timeout=timeout, retry=Retry(max_attempts=1))
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = loop.options(timeout=5).submit(1, "sleep")
+        broker.advance(100)
+        assert handle.status().state == state
+
+
+@pytest.mark.parametrize("options", [{"queue": "other"}, {"timeout": None}, {"priority": 256}], ids=str)
+def test_unchangeable_or_invalid_option_is_rejected(options: dict) -> None:
+    app, loop = declare_loop(**options)
+    with inline(app), pytest.raises(TaskFailed, match=next(iter(options))):
+        loop.submit(1, "sleep").result()

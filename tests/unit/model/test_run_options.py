@@ -1,0 +1,34 @@
+"""The options at the end of a CONTINUE outcome, which the protocol and the state machine validate alike."""
+
+import pytest
+
+from tq.errors import InvalidRequest
+from tq.model.enums import CONTINUE
+from tq.model.task_spec import Retry
+from tq.protocol import fields as f
+from tq.statemachine import commands
+from tq.statemachine.decode import decode, to_array
+from tq.statemachine.log_formats import RUN_OPTIONS_FORMAT
+
+ID = bytes(16)
+
+
+def items(options):
+    return [[ID, 1, CONTINUE, ["text/plain", b"", options]]]
+
+
+def test_options_exist_only_in_their_format():
+    command = commands.Report(ID, items([0, 1, list(Retry())]), 0)
+    assert (command.format, decode(to_array(command), RUN_OPTIONS_FORMAT)) == (RUN_OPTIONS_FORMAT, command)
+    assert decode(to_array(command), RUN_OPTIONS_FORMAT - 1) != command
+
+
+@pytest.mark.parametrize(
+    "options",
+    [None, [], [256, None, None], [True, None, None], [None, 0, None], [None, 1 << 63, None], [None, None, [0] * 5]],
+    ids=str,
+)
+def test_invalid_options_are_rejected(options):
+    assert isinstance(decode(to_array(commands.Report(ID, items(options), 0))), InvalidRequest)
+    with pytest.raises(InvalidRequest):
+        f._outcome_items("items")(items(options))
