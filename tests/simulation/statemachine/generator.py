@@ -21,6 +21,7 @@ from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import to_array
 from tq.statemachine.durable import pause_record, step_log, suspension_record
+from tq.statemachine.durable.history_reserve import UNSTORED_HISTORY_ERROR
 from tq.statemachine.limits.limit_index import read_charges
 from tq.statemachine.schedules import crons
 from tq.statemachine.tasks import task as t
@@ -434,9 +435,10 @@ class CommandGenerator:
             return int(Outcome.FAIL), [["E", "m", "t"], self.one_in(2), None, None, ["", False], True]
         possible = [outcome for outcome in self.outcomes if self.has_limits or outcome is not Outcome.LIMITED]
         outcome = self.pick(*[outcome for outcome in (*likely, *Outcome) if outcome in possible])
+        error_type = UNSTORED_HISTORY_ERROR if self.step_count(task) >= limits.STEP_LOG_ROWS_MAX else "E"
         bodies: dict[Outcome, Callable[[], Any]] = {
             Outcome.COMPLETE: lambda: ["t", b"r"],
-            Outcome.FAIL: lambda: [["E", "m", "t"], self.one_in(3), None, *self.pick([], [], [True], [False])],
+            Outcome.FAIL: lambda: [[error_type, "m", "t"], self.one_in(3), None, *self.pick([], [], [True], [False])],
             Outcome.SNOOZE: lambda: 1_000,
             Outcome.FOLLOW: lambda: [self.pick(self.pick(*self.tasks(State.RUNNING)).id, *self.known()[-3:]), "="],
             Outcome.WAIT: lambda: self.wait(task),

@@ -63,7 +63,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "result": None if result is None else tuple(cbor.loads(result)),
         "history": past,
         "checkpoint": checkpoint.load(txn, task),
-        "memory": step_log.read_page(txn, id, b"", limits.STEP_LOG_BYTES_MAX)[0],
+        "memory": _read_step_log(txn, id),
         "mailbox": [tuple(signal) for signal in read_mailbox(txn, id)],
         "pause": pause and (pause.fence, pause.tries, pause.body),
         "values": values.read(txn, task),
@@ -320,3 +320,11 @@ def count_lines(txn: ReadTxn, queue_name: Callable[[int], str]) -> list[str]:
             band_text = ("low", "normal", "high", "asleep")[band]
             lines.append(f"{queue_name(queue)} {State(state).name.lower()} {band_text} {keys.unpack_u64(value)}")
     return lines or ["none"]
+
+
+def _read_step_log(txn: ReadTxn, id: bytes) -> list[Any]:
+    rows, cursor = [], b""
+    while cursor is not None:
+        page, cursor, _read_bytes = step_log.read_page(txn, id, cursor, limits.STEP_LOG_BYTES_MAX)
+        rows += page
+    return rows

@@ -26,7 +26,7 @@ from tests.simulation.statemachine import model_records
 from tests.simulation.statemachine.model_batches import Batches
 from tests.simulation.statemachine.model_choices import Choices
 from tests.simulation.statemachine.model_cleanup import Cleanup, Cleanups
-from tests.simulation.statemachine.model_continue import continue_as_new
+from tests.simulation.statemachine.model_continue import continue_as_new, count_reserves
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
 from tests.simulation.statemachine.model_fairness import Fairness
@@ -937,7 +937,7 @@ class Model:
             return [ReportOutcome.STALE, task.state]
         if number < len(task.step_log):
             return ReportOutcome.ALREADY
-        if number == limits.STEP_LOG_ROWS_MAX:
+        if number >= limits.STEP_LOG_ROWS_MAX + count_reserves(task) * limits.RESERVE_ROWS:
             return [ReportOutcome.FULL, None]
         write = model_records.value_write(row)
         if write is not None and isinstance(rejection := set_value(self, id, fence, *write), list):

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import copy
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from tq import limits
+from tq.model.enums import Outcome
 from tq.model.task_spec import Retry, encode, parse
+from tq.statemachine.durable.history_reserve import UNSTORED_HISTORY_ERROR
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
@@ -36,3 +40,11 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     task.retained_ids, task.awaited_children = set(), []
     task.attempt = task.crashes = task.snoozes = task.held_until = 0
     model.to_pending(task)
+
+
+def count_reserves(task: Task) -> int:
+    """Return how often the step log's limit is raised: once for each attempt of this run that found it full."""
+    this_run = takewhile(lambda row: row[2] != "continued", reversed(task.history[-limits.HISTORY_ROWS_MAX :]))
+    reports = [task.reports.get(fence) for fence, _attempt, outcome in this_run if outcome == "failed"]
+    errors = [body[0][0] for outcome, body in filter(None, reports) if outcome is Outcome.FAIL]
+    return min(errors.count(UNSTORED_HISTORY_ERROR), limits.RESERVES_MAX)

@@ -88,7 +88,7 @@ class Pauses:
 
     def _apply(self, task: Task, command: c.Resolve) -> TqError | None:
         if command.action != "retry":
-            if len(task.step_log) == limits.STEP_LOG_ROWS_MAX:
+            if len(task.step_log) >= limits.STEP_LOG_ROWS_MAX:
                 return InvalidState("")
             name = command.recorded if command.action == "skip" else command.call
             row = model_records.resolution(command.action, task.pause.body[0], name, command.by)

@@ -27,7 +27,7 @@ FIRST_SEEDS = range(0, 66 if LONG else 1, SEEDS_PER_TEST)
 ENTRIES = 200
 DRAINED_EVERY = 100
 CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
-SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6, "TASK_VALUES_MAX": 2}
+SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6, "RESERVE_ROWS": 2, "TASK_VALUES_MAX": 2}
 UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation against invariants.
 
 

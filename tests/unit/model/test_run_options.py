@@ -2,7 +2,7 @@
 
 import pytest
 
-from tq.errors import InvalidRequest
+from tq.errors import InvalidRequest, ProtocolError
 from tq.model.enums import CONTINUE
 from tq.model.task_spec import Retry
 from tq.protocol import fields as f
@@ -30,5 +30,5 @@ def test_options_exist_only_in_their_format():
 )
 def test_invalid_options_are_rejected(options):
     assert isinstance(decode(to_array(commands.Report(ID, items(options), 0))), InvalidRequest)
-    with pytest.raises(InvalidRequest):
+    with pytest.raises(ProtocolError):
         f._outcome_items("items")(items(options))

@@ -76,7 +76,7 @@ def _hold_remaining(ctx: ApplyContext, id: bytes) -> None:
     if header.held_until_ms == until_ms:
         return
     step_log.write_header(ctx.txn, id, header._replace(held_until_ms=until_ms))
-    start, stop = keys.undo(id, header.undos_pending_below), keys.undo(id, limits.STEP_LOG_ROWS_MAX)
+    start, stop = keys.undo(id, header.undos_pending_below), keys.undo(id, limits.STEP_LOG_ROWS_END)
     if (row := ctx.txn.first(Table.HISTORY, start, stop)) is not None:
         _key, raw = row
         ctx.read_bytes += len(raw)

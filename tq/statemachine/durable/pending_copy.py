@@ -19,7 +19,7 @@ FILLER: Final = 0xFFFF
 """Stands for an omitted record in ``PendingCopy.numbers``."""
 _FILLER_ROW: Final = keys.pack_u64(0) + cbor.dumps([6, b"", "", 0, []])  # A PASSED record without keys has no effect.
 _HEAD: Final = struct.Struct(">16sIQ")
-assert limits.STEP_LOG_ROWS_MAX < FILLER
+assert limits.STEP_LOG_ROWS_END < FILLER
 
 
 class PendingCopy(NamedTuple):

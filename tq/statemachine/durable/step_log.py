@@ -35,7 +35,7 @@ from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
 from tq.statemachine.commands import Remember
-from tq.statemachine.durable import awaited_children, mailbox, pause_record, references
+from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, VALUES_FORMAT
 from tq.statemachine.table_scan import scan_range
@@ -136,7 +136,7 @@ def _append_step(
         return _ALREADY if number < header.record_count else stale_status(task.state)
     size_bytes = header.size_bytes + len(record) + len(undo or b"")
     undo_count = header.undo_count + (undo is not None)
-    if number == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX or undo_count > limits.UNDOS_MAX:
+    if not history_reserve.has_room(ctx, task, number + 1, size_bytes, undo_count):
         return Rejection(ReportOutcome.FULL).encode()
     value = value_record.find_write(record) if ctx.format >= VALUES_FORMAT else None
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
@@ -178,7 +178,7 @@ def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
     """
     header = read_header(ctx.txn, task)
     size_bytes = header.size_bytes + len(record)
-    if header.record_count == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
+    if header.record_count >= limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
         return False
     ctx.txn.put(Table.HISTORY, keys.step_log_row(task.id, header.record_count), keys.pack_u64(ctx.time_ms) + record)
     write_header(ctx.txn, task.id, header._replace(record_count=header.record_count + 1, size_bytes=size_bytes))
@@ -215,6 +215,11 @@ def build_undo(
 
 def count_records(txn: ReadTxn, task: t.Task) -> int:
     return read_header(txn, task).record_count
+
+
+def row_bound(txn: ReadTxn, task: t.Task) -> int:
+    """Return a number above those of all records. Cleanups store it, so it is constant unless a reserve is in use."""
+    return max(limits.STEP_LOG_ROWS_MAX, count_records(txn, task))
 
 
 def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
@@ -277,7 +282,7 @@ def read_page(
     number, read_bytes = int.from_bytes(cursor, "big"), 0
     copy: PendingCopy | None = None
     while read_bytes < budget_bytes or len(records) < rows_min:
-        is_in_range = number < limits.STEP_LOG_ROWS_MAX  # The cursor comes from a client and can be any number.
+        is_in_range = number < limits.STEP_LOG_ROWS_END  # The cursor comes from a client and can be any number.
         value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_in_range else None
         # A rerun task inherits records from the original task. Read those that are not copied yet from the original.
         if value is None and (copy := copy or read_pending_copy(txn, id)) is not None and number < len(copy.numbers):
@@ -285,7 +290,7 @@ def read_page(
         if value is None:
             return records, None, read_bytes
         read_bytes += len(value)
-        if read_bytes > budget_bytes and len(records) >= rows_min:
+        if (read_bytes > budget_bytes and len(records) >= rows_min) or len(records) == limits.STEP_LOG_ROWS_MAX:
             break
         # A stored value is the log time at which the record was appended, followed by the record.
         records.append([keys.unpack_u64(value[:TIME_BYTES]), value[TIME_BYTES:]])
@@ -308,7 +313,7 @@ def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
     """Return the numbers of the step records of task ``id`` that have a compensation (undo), even one that was
     rejected.
     """
-    stop = limits.STEP_LOG_ROWS_MAX
+    stop = limits.STEP_LOG_ROWS_END
     return {
         keys.unpack_step_number(key)
         for make_key in (keys.undo, keys.rejected_undo)
@@ -330,7 +335,7 @@ def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
 
     Each is ``[the compensation's ID, its task type, the error message]``.
     """
-    start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_MAX)
+    start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_END)
     return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 
 

@@ -43,6 +43,10 @@ def add_row(size: HistorySize, row: bytes) -> HistorySize:
     return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + has_compensation)
 
 
+def is_within_limits(size: HistorySize) -> bool:
+    return size.records <= limits.STEP_LOG_ROWS_MAX and size.size_bytes <= limits.STEP_LOG_BYTES_MAX
+
+
 def encode_reading(key: bytes, size: HistorySize) -> bytes:
     return cbor.dumps([int(Kind.PASSED), b"", "", 0, [], [key, *size]])
 

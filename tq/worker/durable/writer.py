@@ -93,6 +93,7 @@ class StepWriter:
         self._unsent: list[Row] = []
         self._is_sending = False  # Whether a batch is in flight.
         self._has_lost_record = False  # Later records must not be stored without it.
+        self._has_gap = False  # Whether the broker has rejected a record that already had a number.
         # `(predicate, callback)` pairs. Each callback is called once its predicate is true.
         self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
@@ -102,6 +103,8 @@ class StepWriter:
         ``undo`` is the encoded task that compensates the step, if it has one. ``has_progressed`` tells the broker that
         the record shows progress, which resets the task's attempt count. The caller must hold ``lock``.
         """
+        if self._has_gap:  # The broker would reject the record as stale, which would discard the attempt's outcome.
+            return
         if len(record) > limits.STEP_LOG_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
@@ -188,10 +191,12 @@ class StepWriter:
         """
         with self.lock:
             if isinstance(result, TqError):
+                self._has_gap = True
                 self._fail(_translate_rejection(result))
             else:
                 stored_ms, statuses = result
                 if (failure := _find_row_failure(statuses)) is not None:
+                    self._has_gap = True
                     self._fail(failure)
                 else:
                     self._on_stored(stored_ms)

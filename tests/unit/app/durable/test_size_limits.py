@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tq import App, TaskFailed, limits, sleep, step
+from tq import App, TaskFailed, first, history_size, limits, sleep, step
 from tq.testing import memory_broker
 from tq.worker.durable import writer
 
@@ -64,6 +64,69 @@ def test_full_history_fails_the_task_without_repeating_the_unstored_step(broker,
     with pytest.raises(TaskFailed, match="MemoryLost"):
         job.submit().result(timeout=HOUR)
     assert calls == [0, 1, 2]
+
+
+@pytest.mark.parametrize("futile_retries", [0, limits.RESERVES_MAX - 1, limits.RESERVES_MAX])
+@pytest.mark.parametrize(
+    "small",
+    [{"STEP_LOG_ROWS_MAX": 20, "RESERVE_ROWS": 8}, {"STEP_LOG_BYTES_MAX": 2_000, "RESERVE_BYTES": 800}],
+    ids=["records", "bytes"],
+)
+def test_retry_lets_a_fixed_loop_leave_its_full_history(broker, monkeypatch, small, futile_retries):
+    for name, value in small.items():
+        monkeypatch.setattr(limits, name, value)
+    app, is_fixed = App(edition=2027), False
+    usage = app.signal("usage", int)
+
+    @app.durable_task(name="meter")
+    def meter(units: int = 0) -> int:
+        while units < 60:
+            if is_fixed and history_size().percent_full > 50:
+                meter.continue_as_new(units)
+            units += first(usage, HOUR).value
+        return units
+
+    broker.use(app)
+    handle = meter.submit()
+    for _ in range(60):
+        usage.send(handle, 1)
+    broker.worker(app)
+    for retries in range(futile_retries + 1):
+        broker.advance(10)
+        assert handle.status().error[0].endswith("MemoryLost")
+        is_fixed = retries == futile_retries
+        broker.client.retry(handle.id)
+    if futile_retries < limits.RESERVES_MAX:
+        assert handle.result(timeout=60) == 60
+    else:
+        with pytest.raises(TaskFailed, match="MemoryLost"):
+            handle.result(timeout=60)
+
+
+def test_cleanup_covers_the_records_in_the_reserve(broker, monkeypatch):
+    monkeypatch.setattr(limits, "STEP_LOG_ROWS_MAX", 4)
+    app, undone = App(edition=2027), []
+
+    @app.task(name="undo")
+    def undo() -> None:
+        undone.append(broker.client.list(type="child").tasks[0].state)
+
+    @app.task(name="child", delay=HOUR)
+    def child() -> None: ...
+
+    @app.durable_task(name="saga")
+    def saga() -> None:
+        for number in range(6):
+            step(abs)(number)
+        step(name="book", undo=undo)(lambda: None)()
+        child.task().result()
+
+    broker.run(app)
+    handle = saga.submit()
+    broker.advance(10)
+    broker.client.retry(handle.id)
+    broker.advance(10)
+    assert (handle.cancel(wait=60), undone) == ("cancelled", ["cancelled"])
 
 
 def test_task_wakes_for_a_child_that_its_suspension_cannot_list(broker, monkeypatch):

@@ -1,0 +1,43 @@
+"""Gives a full step log more room after a manual retry.
+
+The fix for a full history is code that continues as new. The interrupted iteration must finish before it reaches that
+call, and needs more records to do so. Each retry adds a reserve, so that one retry without the fix does no harm.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq import limits
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import history
+from tq.statemachine.log_formats import HISTORY_RESERVE_FORMAT
+from tq.statemachine.tasks.task import Task
+
+UNSTORED_HISTORY_ERROR: Final = "tq.worker.steps.writing.MemoryLost"
+"""The type of the error with which a worker fails a task whose history is full. It is never retried automatically."""
+
+
+def has_room(ctx: ApplyContext, task: Task, record_count: int, size_bytes: int, undo_count: int) -> bool:
+    """Return whether the task's step log may grow to this size."""
+
+    def fits(reserves: int) -> bool:
+        return (
+            record_count <= limits.STEP_LOG_ROWS_MAX + reserves * limits.RESERVE_ROWS
+            and size_bytes <= limits.STEP_LOG_BYTES_MAX + reserves * limits.RESERVE_BYTES
+            and undo_count <= limits.UNDOS_MAX + reserves * limits.RESERVE_UNDOS
+        )
+
+    return fits(0) or (ctx.state_format >= HISTORY_RESERVE_FORMAT and fits(_count_reserves(ctx, task)))
+
+
+def _count_reserves(ctx: ApplyContext, task: Task) -> int:
+    """Count the attempts of the current run that have failed because their history could not be stored."""
+    count = 0
+    for row, _size in history.read_rows_lazily(ctx.txn, task, is_reversed=True):
+        if row[history.ROW_KIND] == history.CONTINUED or count == limits.RESERVES_MAX:
+            break
+        if row[history.ROW_KIND] == history.FAILED:
+            error_type, _message, _traceback = row[history.ROW_ERROR]
+            count += error_type == UNSTORED_HISTORY_ERROR
+    return count
