@@ -4,30 +4,50 @@ django-tenants keeps the tenant on a database connection, and up to three connec
 that of the coroutine, that of the thread for its queries, and that of the thread that sends the request. The tenant is
 copied to whichever connection ``before_submit`` sees. Moving the hook to another thread instead would forbid its
 queries or separate it from ``around`` and ``after_submit``.
+
+This code is frozen, because it cannot find the tenant in every case. The manual teaches a context variable instead.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from tq.app.django.connections import find_django_connections
+from tq.app.django.shared_connections import find_shared_connections, has_request_tenant
 from tq.app.django.tenants import public_schema
 from tq.client.hook_scope import use_hook_scope
 from tq.util.event_loop import current_loop_library
+from tq.util.warn_once import OnceLogger
+
+_IGNORED_TENANTS: Final = OnceLogger()
 
 
 async def capture_tenant(*, asks_query_thread: bool) -> AbstractContextManager[None]:
-    """Return a block in which ``before_submit`` sees the coroutine's tenant, or else the tenant of its queries."""
+    """Return a block in which ``before_submit`` sees the coroutine's own tenant, or else the tenant of its queries."""
     if "django_tenants" not in sys.modules:
         return nullcontext()
-    tenants = _find_tenants()
-    if not tenants and asks_query_thread and _can_reach_query_thread():
+    tenants, can_ask = _find_tenants(), _can_reach_query_thread()
+    shared = [each for each in find_shared_connections(if_unknown=can_ask) if hasattr(each, "set_tenant")]
+    doubtful = {
+        each.alias: each.schema_name for each in shared if each.alias in tenants and not has_request_tenant(each)
+    }
+    if doubtful or (not tenants and asks_query_thread and can_ask):
         tenants = await sys.modules["asgiref.sync"].sync_to_async(_find_tenants)()
-    return use_hook_scope(partial(_selecting, tenants)) if tenants else nullcontext()
+    for alias, ignored in doubtful.items():
+        if (used := tenants[alias][0].schema_name if alias in tenants else public_schema()) != ignored:
+            _IGNORED_TENANTS.warn(
+                alias,
+                "tq: client middleware sees the schema %r of the request's queries, not the schema %r of the "
+                "coroutine's connection, because other requests may share that connection. To submit a task for "
+                'another tenant, use a context variable, as the manual shows in "Django reference".',
+                used,
+                ignored,
+            )
+    return use_hook_scope(partial(_selecting, tenants, shared)) if tenants or shared else nullcontext()
 
 
 def _find_tenants() -> dict[str, tuple[Any, bool]]:
@@ -48,10 +68,15 @@ def _can_reach_query_thread() -> bool:
 
 
 @contextmanager
-def _selecting(tenants: Mapping[str, tuple[Any, bool]]) -> Iterator[None]:
+def _selecting(tenants: Mapping[str, tuple[Any, bool]], shared: Iterable[Any]) -> Iterator[None]:
+    connections = sys.modules["django.db"].connections
     with ExitStack() as stack:
+        for connection in shared:  # The hook sees these if it runs in the coroutine.
+            if connection.schema_name != public_schema() and connections[connection.alias] is connection:
+                stack.callback(connection.set_tenant, connection.tenant, connection.include_public_schema)
+                connection.set_schema_to_public()
         for alias, (tenant, includes_public) in tenants.items():
-            connection = sys.modules["django.db"].connections[alias]
+            connection = connections[alias]
             if connection.tenant is not tenant:
                 stack.callback(connection.set_tenant, connection.tenant, connection.include_public_schema)
                 connection.set_tenant(tenant, includes_public)

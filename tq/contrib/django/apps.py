@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+
 from django.apps import AppConfig
 from django.core import checks
+from django.core.signals import request_started
+
+from tq.app.django.shared_connections import note_request_start
 
 
 class TqConfig(AppConfig):  # type: ignore[misc]
@@ -22,3 +27,5 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         install_outbox()
         patch_celery()
         checks.register(check_tenant_outboxes)
+        if "django_tenants" in sys.modules:
+            request_started.connect(note_request_start)

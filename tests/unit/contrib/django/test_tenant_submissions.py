@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
-from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.core import checks
 from django.db import connection, connections, transaction
 from django.test import override_settings
@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from tests.unit.contrib.django_site import BACKEND, FILES, TASKS
 from tq import ClientMiddleware, group
+from tq.app.django.shared_connections import note_request_start
 from tq.contrib.django import app
 from tq.contrib.django.framework import framework
 from tq.testing import memory_broker
@@ -27,6 +28,7 @@ def django_tenants(monkeypatch):
         self.tenant, self.include_public_schema = tenant, include_public
 
     members = {"tenant": PUBLIC, "include_public_schema": True, "set_tenant": set_tenant}
+    members["set_schema_to_public"] = lambda self: self.set_tenant(PUBLIC)
     for name, value in (members | {"schema_name": property(lambda self: self.tenant.schema_name)}).items():
         monkeypatch.setattr(type(connections["default"]), name, value, raising=False)
     monkeypatch.setitem(sys.modules, "django_tenants", SimpleNamespace())
@@ -105,6 +107,39 @@ def test_middleware_sees_the_tenant_of_the_coroutine_or_else_that_of_its_queries
             select(of_queries)
             assert async_to_sync(observe)(route, own) == expected
             assert connection.schema_name == of_queries
+
+
+@pytest.mark.parametrize("route", ["asubmit", "aenqueue"])
+@pytest.mark.parametrize(
+    ("edition", "surroundings"), [(2026, nullcontext), (2027, nullcontext), (2027, in_test_broker)]
+)
+@pytest.mark.parametrize(
+    ("is_inherited", "is_installed", "of_queries", "expected"),
+    [
+        (True, True, "bolt", "bolt"),
+        (True, True, "public", "public"),
+        (True, True, "acme", "acme"),
+        (False, True, "bolt", "acme"),
+        (True, False, "bolt", "bolt"),
+    ],
+)
+def test_a_request_does_not_get_the_tenant_of_an_inherited_connection(
+    is_inherited, is_installed, of_queries, expected, edition, surroundings, route, monkeypatch
+):
+    if not is_installed:  # Earlier tests have made this thread look like one of asgiref's.
+        monkeypatch.delattr(SyncToAsync.threadlocal, "main_event_loop", raising=False)
+
+    async def request():
+        if is_inherited:
+            select("other")
+        async with ThreadSensitiveContext():
+            if is_installed:
+                await sync_to_async(note_request_start)()
+            await sync_to_async(select)(of_queries)
+            return await observe(route, "acme")
+
+    with site(Observer(), edition), surroundings():
+        assert asyncio.run(request()) == expected
 
 
 def test_without_the_edition_middleware_gets_the_tenant_and_can_still_query():

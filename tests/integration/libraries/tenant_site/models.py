@@ -1,0 +1,8 @@
+from django_tenants.models import DomainMixin, TenantMixin
+
+
+class Customer(TenantMixin):
+    auto_create_schema = False
+
+
+class Domain(DomainMixin): ...
