@@ -18,6 +18,11 @@ from tq.util.warn_once import OnceLogger
 
 # Other attributes cannot be reset, because a backend may keep its connection in any of them.
 _OPTIONS: Final = ("key_prefix", "version", "key_func", "default_timeout")
+# The settings that give the option `CLOSE_CONNECTION` its default, by the backend's package.
+_CLOSE_SETTINGS: Final = {
+    "django_redis": "DJANGO_REDIS_CLOSE_CONNECTION",
+    "django_valkey": "DJANGO_VALKEY_CLOSE_CONNECTION",
+}
 _CLOSE_FAILURES: Final = OnceLogger()
 
 
@@ -57,7 +62,7 @@ def borrow_caches() -> Iterator[None]:
             if inherited and caches[alias] in inherited:
                 continue
             if alias not in borrowed.caches:
-                borrowed.add(alias, caches.create_connection(alias))
+                borrowed.add(alias, _create(caches, alias))
             borrowed.reset(alias)
         except Exception:  # noqa: BLE001, S112  # Django raises the error again in the tasks that use this cache.
             continue
@@ -71,12 +76,22 @@ def borrow_caches() -> Iterator[None]:
             _IDLE.append(borrowed)
 
 
+def _create(caches: Any, alias: str) -> Any:
+    """Create a cache object whose ``close`` does not disconnect a pool that other attempts are using."""
+    cache, options = caches.create_connection(alias), caches.settings[alias].get("OPTIONS") or {}
+    packages = {cls.__module__.partition(".")[0] for cls in type(cache).__mro__}
+    settings = sys.modules["django.conf"].settings
+    default = any(getattr(settings, name, False) for package, name in _CLOSE_SETTINGS.items() if package in packages)
+    if not options.get("CLOSE_CONNECTION", default):
+        return cache
+    changed = {**caches.settings[alias], "OPTIONS": {**options, "CLOSE_CONNECTION": False}}
+    return type(caches)({alias: changed}).create_connection(alias)
+
+
 def _close(cache: Any) -> bool:
     """Close a cache, as Django does after each request, and return whether that succeeded."""
     try:
-        # The `close` of django-redis can only disconnect a pool that the process's other attempts are using too.
-        if getattr(cache.close, "__module__", None) != "django_redis.cache":
-            cache.close()
+        cache.close()
     except Exception as error:  # noqa: BLE001  # The backend's error must not replace the task's outcome.
         name = type(cache).__qualname__
         _CLOSE_FAILURES.warn(name, "tq: cannot close the cache %s, so it is discarded: %r", name, error)

@@ -7,9 +7,11 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextvars import Context
 from types import SimpleNamespace
+from typing import ClassVar
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.locmem import LocMemCache
 from django.db import OperationalError, connections, transaction
@@ -148,11 +150,39 @@ def test_values_that_a_cache_keeps_until_it_is_closed_do_not_reach_the_next_atte
         assert [Context().run(Connections().around, create_context(1), use) for _ in range(2)] == [1, 1]
 
 
-def test_the_shared_pool_of_django_redis_is_not_disconnected(monkeypatch):
-    monkeypatch.setattr(BufferingCache.close, "__module__", "django_redis.cache")
-    with override_settings(CACHES={"default": {"BACKEND": f"{__name__}.BufferingCache"}}):
-        Context().run(Connections().around, create_context(1), lambda: caches["default"].buffer.append(1))
-        assert Context().run(Connections().around, create_context(2), lambda: caches["default"].buffer[:]) == [1]
+class PooledCache(BufferingCache):
+    """Disconnects its process's pool when it is closed, under the conditions of django-redis and django-valkey."""
+
+    disconnects: ClassVar[list[str]] = []
+
+    def __init__(self, location, params):
+        super().__init__(location, params)
+        self.options = params.get("OPTIONS", {})
+
+    def close(self):
+        super().close()
+        if self.options.get("CLOSE_CONNECTION", getattr(settings, f"{self.package}_CLOSE_CONNECTION".upper(), False)):
+            self.disconnects.append(self.package)
+
+
+class OwnCache(PooledCache): ...
+
+
+@pytest.mark.parametrize("package", ["django_redis", "django_valkey"])
+@pytest.mark.parametrize("is_global", [False, True])
+def test_a_cache_is_closed_without_disconnecting_the_shared_pool(package, is_global, monkeypatch):
+    def use():
+        caches["default"].buffer.append(1)
+        return len(caches["default"].buffer)
+
+    for name, value in {"__module__": f"{package}.cache", "package": package, "disconnects": []}.items():
+        monkeypatch.setattr(PooledCache, name, value, raising=False)
+    cache = {"BACKEND": f"{__name__}.OwnCache", "OPTIONS": {} if is_global else {"CLOSE_CONNECTION": True}}
+    with override_settings(CACHES={"default": cache}, **{f"{package}_CLOSE_CONNECTION".upper(): is_global}):
+        assert [Context().run(Connections().around, create_context(1), use) for _ in range(2)] == [1, 1]
+        assert PooledCache.disconnects == []
+        caches.create_connection("default").close()  # Requests keep the setting.
+        assert PooledCache.disconnects == [package]
 
 
 def leave_transaction_open():
