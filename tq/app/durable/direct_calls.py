@@ -6,10 +6,9 @@ therefore comes only after a call has ended without starting any durable operati
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from tq.app.definition import Definition
 from tq.app.durable.context import context_outside_step
@@ -17,6 +16,7 @@ from tq.util.warn_once import OnceLogger
 from tq.worker.context import AttemptContext, current
 from tq.worker.durable.branches import STARTED_OPERATIONS
 
+R = TypeVar("R")
 _REPEATED_CALLS: Final = OnceLogger()
 
 
@@ -29,16 +29,16 @@ def is_replayed_call(definition: Definition) -> bool:
     return not definition.is_durable and not STARTED_OPERATIONS.get()
 
 
-def call_watched(definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call the task's function, and warn if it starts no durable operation."""
-    function = partial(definition.function, *args, **kwargs)
+def call_watched(definition: Definition, function: Callable[[], R]) -> R:
+    """Make a direct call of a task, and warn if it starts no durable operation."""
+    caller = cast("AttemptContext", current())
     if definition.is_async:
-        return _await_watched(cast("AttemptContext", current()), definition.name, function)
-    with _watching(cast("AttemptContext", current()), definition.name):
+        return cast("R", _await_watched(caller, definition.name, function))
+    with _watching(caller, definition.name):
         return function()
 
 
-async def _await_watched(caller: AttemptContext, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+async def _await_watched(caller: AttemptContext, name: str, function: Callable[[], Any]) -> Any:
     with _watching(caller, name):
         return await function()
 

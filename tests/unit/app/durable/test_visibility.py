@@ -226,3 +226,25 @@ def test_log_handler_that_submits_the_warning_does_not_pause_the_replay(monkeypa
         handle = job.submit()
         broker.advance(3_700)
         assert (broker.client.get(handle.id).state, alerts) == ("completed", [1])
+
+
+@pytest.mark.parametrize("kind", ["def", "async def", "batch"])
+def test_direct_call_uses_a_patched_function(kind, monkeypatch):
+    app = App(runtime="asyncio")
+
+    def real(items: list[int]) -> list[int]:
+        return items
+
+    async def real_async(items: list[int]) -> list[int]:
+        return items
+
+    declare = app.batch_task(name="callee", size=2) if kind == "batch" else app.task(name="callee")
+    callee = declare(real_async if kind == "async def" else real)
+    monkeypatch.setattr(callee, "function", lambda _items: real_async([2]) if kind == "async def" else [2])
+
+    @app.durable_task(name="caller")
+    async def caller() -> list[int]:
+        return await callee([1]) if kind == "async def" else callee([1])
+
+    with inline(app):
+        assert caller.submit().result() == [2]
