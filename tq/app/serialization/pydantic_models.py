@@ -87,18 +87,18 @@ def dump_model(model: Any, *, by_alias: bool, exclude_unset: bool) -> Any:
 def load_model(cls: Any, data: Any) -> Any:
     """Build a model from a JSON value. Raises Pydantic's ``ValidationError``, which is a ``ValueError``."""
     text = _to_text(data)
-    if "by_name" in cls.model_validate_json.__kwdefaults__:  # Pydantic 2.11 added this parameter.
+    if "by_name" in (cls.model_validate_json.__kwdefaults__ or ()):  # Pydantic 2.11 added this parameter.
         # Accept each field under its alias or its own name, because the data may have been written with either.
         return cls.model_validate_json(text, by_alias=True, by_name=True)
     return cls.model_validate_json(text)
 
 
-def _to_text(data: Any) -> bytes | str:
+def _to_text(data: Any) -> str:
     try:
         text: bytes = sys.modules["pydantic_core"].to_json(data)  # This is four times as fast as `json.dumps`.
     except ValueError:  # The data is deeply nested or has an unpaired surrogate, which the model then reports.
         return json.dumps(data)
-    return text
+    return text.decode()  # A model's own `model_validate_json` may accept only a string.
 
 
 def model_contents(model: Any) -> dict[str, Any]:

@@ -299,3 +299,15 @@ def test_task_can_submit_a_model_that_needs_the_option() -> None:
     with memory_broker() as broker:
         broker.run(app)
         assert parent.submit().result(60) == sent.id
+
+
+def test_a_models_own_json_parser_receives_a_string() -> None:
+    class Answer(BaseModel):
+        text: str
+
+        @classmethod
+        def model_validate_json(cls, text: str) -> Any:
+            return super().model_validate_json(text.removeprefix("json:"))
+
+    content_type, data = JsonCodec().encode(Answer(text="größer"), Answer)
+    assert JsonCodec().decode(data, content_type, Answer) == Answer(text="größer")
