@@ -82,6 +82,10 @@ def apply_headers(
         return spec, f"the exception {type(error).__name__}"
     finally:
         _TRACED.reset(token)
+    # Only a header can tell the task about such a change, and tq cannot know which one does.
+    if headers != before and _differs("payload", spec, result) and not _differs("content_type", spec, result):
+        names = ", ".join(repr(name) for name in changed)
+        return spec, f"a change of `payload` and the headers {names} (add unrelated headers in a separate middleware)"
     is_keyed = spec.idempotency_key is not None
     if route is Route.SCHEDULE or (is_keyed and route is not Route.TEST):
         headers = before  # The broker compares a keyed task later, when no client can resolve a conflict.

@@ -204,3 +204,24 @@ def test_another_propagators_span_is_volatile_but_its_tenant_is_not(broker, monk
         assert [keyed(app).submit(1).outcome for _ in range(2)] == ["created", "duplicate"]
     with request("globex"), pytest.raises(Conflict, match=r"headers\.tenant"):
         keyed(app).submit(1)
+
+
+def test_a_propagator_that_needs_a_request_breaks_neither_a_client_nor_a_repeat(broker, monkeypatch, caplog):
+    calls = []
+
+    class NeedsRequest(TextMapPropagator):
+        fields = frozenset()
+
+        def extract(self, carrier, context=None, getter=None):
+            return context
+
+        def inject(self, carrier, context=None, setter=None):
+            calls.append(carrier)
+            raise LookupError("no request")
+
+    monkeypatch.setattr(propagate, "get_global_textmap", NeedsRequest)
+    middleware = TracingClient(TracerProvider())
+    broker.new_client(middleware=[middleware])
+    assert calls == []
+    assert middleware.volatile_headers == ()  # A relay reads this when a row conflicts.
+    assert "no request" in caplog.text

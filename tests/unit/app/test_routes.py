@@ -26,6 +26,7 @@ from tq import (
     JsonCodec,
     Middleware,
     Retry,
+    TaskSpec,
     current,
     first,
     group,
@@ -33,6 +34,7 @@ from tq import (
     step,
 )
 from tq.client.middleware import MiddlewareChain
+from tq.client.restricted_hooks import Route
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.contrib.outbox import Relay, outbox
 from tq.testing import cluster, inline, memory_broker
@@ -385,3 +387,24 @@ def test_volatile_headers_must_not_be_one_string():
     recorder.volatile_headers = "request"
     with pytest.raises(InvalidRequest, match="volatile_headers"):
         MiddlewareChain([recorder])
+
+
+@pytest.mark.parametrize("route", [Route.COMPENSATION, Route.SIGNAL, Route.TEST])
+@pytest.mark.parametrize(
+    ("changes", "gets_header"),
+    [
+        ({"payload": b"packed"}, False),
+        ({"payload": b"packed", "content_type": "packed"}, True),
+        ({"priority": 1}, True),
+    ],
+)
+def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, changes, gets_header, caplog):
+    class Pack(ClientMiddleware):
+        def before_submit(self, spec):
+            return attrs.evolve(spec, headers={**(spec.headers or {}), "packed": "1"}, **changes)
+
+    for middleware in itertools.permutations([SendTenant(), Pack()]):
+        caplog.clear()
+        spec = MiddlewareChain(middleware).add_headers(TaskSpec("retract", b"plain"), route)
+        assert (spec.payload, spec.headers["tenant"], "packed" in spec.headers) == (b"plain", "public", gets_header)
+        assert ("'packed'" in caplog.text) != gets_header
