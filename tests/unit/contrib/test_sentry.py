@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -303,7 +304,7 @@ def test_a_database_query_does_not_rename_the_event(init: Init, own_name: str | 
     [
         (ValueError(), False, ["ValueError 3"]),
         (ValueError(), True, ["ValueError 1", "ValueError 2", "ValueError 3"]),
-        (Retry.after(100), False, ["tq.verdicts.RetryAfter 1"]),
+        (Retry.after(100), False, ["RetryAfter 1"]),
     ],
 )
 def test_failure_is_reported_if_the_deadline_passes_during_its_backoff(reported, error, retried, expected):
@@ -355,3 +356,37 @@ def test_each_error_that_pauses_a_task_is_reported_once(is_in_step: bool, report
         errors.append(TypeError)
         broker.advance(1800)
     assert reported == ["NameError 1", "TypeError 1"]
+
+
+@pytest.mark.parametrize("kind", ["def", "async def", "batch"])
+@pytest.mark.parametrize(("ignored", "expected"), [([], 1), ([LookupError], 0)])
+def test_failure_before_a_deadline_is_a_real_exception_to_sentrys_filters(init, kind, ignored, expected):
+    events, app = init(ignore_errors=ignored), App(worker_middleware=[SentryWorker()])
+
+    def fail(items: list[int]) -> list[int]:
+        raise KeyError("private")
+
+    async def fail_async(items: list[int]) -> list[int]:
+        raise KeyError("private")
+
+    declare = partial(app.batch_task, size=1) if kind == "batch" else app.task
+    task = declare(name="fail", retry=Retry(backoff_base=200))(fail_async if kind == "async def" else fail)
+    with memory_broker() as broker:
+        broker.run(app)
+        with pytest.raises(TaskFailed):
+            task.options(deadline=100).submit(1 if kind == "batch" else [1]).result()
+    assert ["stacktrace" in event["exception"]["values"][-1] for event in events] == [True] * expected
+
+
+def test_timeout_is_reported_if_the_deadline_passes_during_its_backoff(reported):
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(name="slow", retry=Retry(backoff_base=200), timeout=1, deadline=100)
+    async def slow() -> None:
+        await trio.sleep(10)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        with pytest.raises(TaskFailed):
+            slow.submit().result()
+    assert reported == ["TimedOut 1"]

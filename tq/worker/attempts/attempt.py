@@ -6,7 +6,6 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from tq.model.task_spec import Retry
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import AttemptContext
 from tq.worker.handlers import Handler
@@ -45,7 +44,6 @@ class RunningAttempt:
         "items",
         "payload",
         "read_lines",
-        "retry",
         "sent_lines",
         "started_ms",
         "stop_reason",
@@ -65,7 +63,6 @@ class RunningAttempt:
         # The thread, process, task or scope through which the executor stops the handler.
         self.executor_handle: Any = None
         self.timeout_ms: int | None = None
-        self.retry: Retry | None = None  # The retry policy. A batch has none.
         self.started_ms = 0  # The monotonic time at which the attempt got its slot.
         # The prefetched attempt that takes over this attempt's slot when it finishes.
         self.successor: RunningAttempt | None = None

@@ -12,20 +12,6 @@ def will_retry(attempt: RunningAttempt, failure: FailureBody) -> bool:
     return failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
 
 
-def may_miss_deadline(attempt: RunningAttempt, retry_after_ms: int | None, now_s: float) -> bool:
-    """Return whether the deadline can pass before the next attempt is due. Only the broker chooses the jitter."""
-    deadline, retry = attempt.context.deadline, attempt.retry
-    if deadline is None or retry is None:
-        return False
-    if retry_after_ms is not None:
-        return now_s + retry_after_ms / 1000 >= deadline
-    try:
-        backoff_ms = min(retry.cap_ms, retry.base_ms * (retry.factor_milli / 1000) ** (attempt.context.attempt - 1))
-    except OverflowError:
-        backoff_ms = retry.cap_ms if retry.base_ms else 0
-    return now_s + backoff_ms * (1 + retry.jitter_milli / 1000) / 1000 >= deadline
-
-
 def describe_death(attempt: RunningAttempt, failure: FailureBody | None = None) -> dict[str, str]:
     """Return the log fields for a failed or stopped attempt that makes its task dead, or no fields."""
     if failure is not None:  # The line about stopping a handler has already reported the consequence of that.

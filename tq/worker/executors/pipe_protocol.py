@@ -8,6 +8,7 @@ From the worker to the child:
   key, max attempts, step history, limits, supports steps, supports values]`` starts an attempt. The deadline,
   checkpoint, inputs, order key, step history and limits may be null.
 - ``[ITEM, ...]`` has the fields of RUN for one item of a batch. The RUN frame that follows starts those items.
+- ``[BACKOFF, retry policy]`` precedes the RUN or ITEM frame of a task that has a deadline.
 - ``[CLUSTER, configured addresses, pin]`` precedes RUN if the worker's ``ClusterPin`` has changed. It lets the child's
   clients reach the other members if the configured ones are down.
 - ``[STOP, is lease lost]`` stops the running handler.
@@ -19,7 +20,7 @@ From the worker to the child:
 
 From the child to the worker:
 - ``[READY, error | null, ...]`` reports that the app has been imported. The remaining items are the optional kinds of
-  frame that the child accepts, currently DRAIN.
+  frame that the child accepts, currently DRAIN and BACKOFF.
 - ``[PROGRESS, fence, done, total | null, note | null]``
 - ``[CHECKPOINT, fence, number, data | null]``
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
@@ -65,6 +66,7 @@ LIMIT_DETAIL: Final = 14
 DRAIN: Final = 15
 TASK_WAITS: Final = 16
 INTERRUPTED_STEPS: Final = 17
+BACKOFF: Final = 18
 
 MUST_NOT_IDLE: Final = "must not idle"
 """Follows the fields of a paused task's step history if its try may not idle. Older children ignore it."""

@@ -48,6 +48,22 @@ def test_each_failure_is_reported_once_with_its_task(sandbox: Sandbox, queue: st
     assert sorted(event["transaction"] for event in events) == sorted(names[1:])
 
 
+def test_a_child_process_reports_its_exception_if_the_retry_may_miss_the_deadline(sandbox: Sandbox, queue: str) -> None:
+    broker = sandbox.broker()
+    broker.start_ready()
+    with sentry_server() as sentry, Client(broker.address) as client:
+        module, environ = "tests.integration.cluster.telemetry.sentry_tasks", {"SENTRY_DSN": sentry.dsn}
+        worker = sandbox.worker(broker, module, "--queues", queue, "--concurrency", "1", path=[ROOT], environ=environ)
+        worker.start()
+        options = {"queue": queue, "content_type": "application/json", "retry": Retry(backoff_base=600, jitter=0)}
+        _in_time, late = (client.submit("process", b"{}", deadline=seconds, **options) for seconds in (3_000, 300))
+        event = sentry.events.get(timeout=WAIT_S)
+        assert worker.stop() == 0
+        assert sentry.events.empty()
+    assert event["tags"]["task_id"] == late.id
+    assert event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"] == "fail"
+
+
 def test_celery_tasks_are_reported_by_the_sentry_celery_integration(sandbox: Sandbox, queue: str) -> None:
     """``tq worker --celery`` must behave like Celery's worker."""
     module = "tests.integration.cluster.telemetry.sentry_celery"

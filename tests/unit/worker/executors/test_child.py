@@ -108,7 +108,7 @@ def until_exists(path: Path, process: subprocess.Popen[bytes]) -> None:
 
 
 def test_child_reports_readiness_and_outcomes(wire: Wire) -> None:
-    assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN]
+    assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN, pipe_protocol.BACKOFF]
     for _ in range(2):
         wire.job("pid")
         assert wire.receive() == [
@@ -249,7 +249,7 @@ def test_idle_child_closes_resources_when_the_pipe_closes(tmp_path: Path, monkey
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), os.getcwd()]))
     wire = Wire(module="with_resource")
     try:
-        assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN]
+        assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN, pipe_protocol.BACKOFF]
         wire.job("t")
         assert wire.receive()[3][1] == b"made"
         wire.socket.close()
