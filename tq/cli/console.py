@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import typer
 
-from tq.util.redact import mask_secrets
+from tq.util.redact import create_argument_mask
 from tq.util.shell_quote import escape_controls, escape_json_controls
 
 ASCII_FALLBACKS: Final = {"…": "...", "█": "#", "▓": "=", "░": "-", "–": "-", "’": "'", "“": '"', "”": '"', "\xa0": " "}
@@ -60,9 +60,9 @@ def prepare_streams() -> None:
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
             reconfigure(errors=ERROR_HANDLER_NAME)
-    write = sys.stderr.write
+    write, mask = sys.stderr.write, create_argument_mask(sys.argv[1:])
     # Error messages can quote a secret that the user typed.
-    sys.stderr.write = lambda text: write(mask_secrets(text))  # type: ignore[method-assign]
+    sys.stderr.write = lambda text: write(mask(text))  # type: ignore[method-assign]
 
 
 def echo(text: str = "", *, nl: bool = True, err: bool = False, raw: bool = False) -> None:

@@ -8,6 +8,7 @@ prefix of a secret is masked too.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable
 from typing import Final
 
 MASK: Final = "…"
@@ -22,6 +23,8 @@ _LOGIN: Final = re.compile(
 _IN_ADDRESS: Final = re.compile(r"(tqs?://)[^\s/@,;'\"]+@")
 _URL_PARAMETER: Final = re.compile(r"([?&][\w.%\[\]-]+=)[^\s&'\"]+")
 _URL_CREDENTIALS: Final = re.compile(r"(://)[^\s/]+@")
+_URL_PASSWORD: Final = re.compile(r"://[^:/]*:(.+)@", re.DOTALL)
+_PASSWORD_PARAMETER: Final = re.compile(r"((?:password|pwd|secret)\s*=\s*)('[^']*'|[^&\s]+)", re.IGNORECASE)
 _MASKED: Final = re.compile(rf"tq_([0-9A-Za-z]{{12}})_(?:{MASK}|\.\.\.)?")
 
 
@@ -38,6 +41,31 @@ def mask_secrets(text: str) -> str:
 def mask_urls(text: str) -> str:
     """Return the text with the credentials and all query values of URLs masked, because any of them can be a secret."""
     return _URL_CREDENTIALS.sub(rf"\1{MASK}@", _URL_PARAMETER.sub(rf"\1{MASK}", text))
+
+
+def create_argument_mask(arguments: Iterable[str]) -> Callable[[str], str]:
+    """Return a function that masks tq's secrets, and the passwords in a command's URLs and connection strings.
+
+    A password is masked only next to its delimiter, because it may also be an ordinary word, such as "postgres".
+    """
+    patterns = []
+    for argument in arguments:
+        patterns += [rf"(?<!\w)(){_match_quoted(password)}(?=@)" for password in _URL_PASSWORD.findall(argument)]
+        patterns += [f"({name}){_match_quoted(password)}" for name, password in _PASSWORD_PARAMETER.findall(argument)]
+    compiled = [re.compile(pattern, re.IGNORECASE) for pattern in patterns]  # Some options are converted to lower case.
+
+    def mask(text: str) -> str:
+        for pattern in compiled:
+            text = pattern.sub(rf"\1{MASK}", text)
+        return mask_secrets(text)
+
+    return mask
+
+
+def _match_quoted(text: str) -> str:
+    """Return a pattern for the text as it is, and as ``repr`` writes it in either kind of quotes."""
+    forms = (repr(f'"{text}')[2:-1], repr(text)[1:-1], text)
+    return f"(?:{'|'.join(map(re.escape, forms))})"
 
 
 def find_key_id(text: str) -> str | None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, call_command, execute_from_command_line
 from django.db import connection, transaction
 from django.test.utils import override_settings
 
@@ -176,3 +176,10 @@ def test_a_row_with_invalid_text_blocks_no_other_row(broker: MemoryBroker) -> No
 
 def test_models_match_the_migrations(broker: MemoryBroker) -> None:
     call_command("makemigrations", "tq", check=True, dry_run=True, verbosity=0)
+
+
+@pytest.mark.parametrize("command", ["tq_worker --outbox {}", "tq_worker --backend {}", "tq_outbox --url={}"])
+def test_no_usage_error_contains_a_password(command, capsys):
+    with pytest.raises(SystemExit):
+        execute_from_command_line(["manage.py", *command.format("postgresql://app:Hunter2@db/shop").split()])
+    assert "postgresql://app:…@db/shop" in capsys.readouterr().err

@@ -5,15 +5,16 @@ from __future__ import annotations
 from argparse import SUPPRESS, ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from tq.client.sync_client import Client
+from tq.contrib.django.management.base import MaskingCommand
 from tq.contrib.django.outbox_relay import DjangoDatabase, get_relay_target
 from tq.contrib.outbox import Relay, admin
 from tq.errors import TqError
 
 
-class Command(BaseCommand):  # type: ignore[misc]
+class Command(MaskingCommand):
     """The ``tq_outbox`` command, which runs the outbox relay or manages the tasks that the brokers have rejected."""
 
     help = "Relay tasks from the outbox to the brokers. Runs until SIGTERM or Ctrl-C."

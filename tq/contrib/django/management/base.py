@@ -1,0 +1,22 @@
+"""The base class of tq's management commands."""
+
+from __future__ import annotations
+
+import sys
+
+from django.core.management.base import BaseCommand
+
+from tq.util.redact import create_argument_mask
+
+
+class MaskingCommand(BaseCommand):  # type: ignore[misc]
+    """A command whose errors do not show the password of a URL that was typed in the wrong place."""
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        # argparse writes its errors to `sys.stderr` itself, and Django writes the others through the same object.
+        stream, write, mask = sys.stderr, sys.stderr.write, create_argument_mask(argv)
+        stream.write = lambda text: write(mask(text))  # type: ignore[method-assign]
+        try:
+            super().run_from_argv(argv)
+        finally:
+            stream.write = write  # type: ignore[method-assign]
