@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 import pytest
 
 from tests.unit.app.client_middleware import RequestId
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import App
-from tq.contrib.outbox import Relay, admin, outbox, relay, relay_lease, worker_relay
+from tq.contrib.outbox import Relay, admin, conflicts, outbox, relay, relay_lease, worker_relay
 from tq.contrib.outbox.tables import open_database
 from tq.contrib.outbox.worker_relay import LEAVE_MS, MEASURE_INTERVAL_MS, WorkerRelay, open_worker_relay
 from tq.errors import ConfigError
 from tq.system import RealClock
+from tq.util.warn_once import OnceLogger
 
 __all__ = ["broker", "connection", "url"]
 
@@ -158,3 +161,25 @@ def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection
     open_worker_relay(url, shop, {}).send()
     assert connection.execute("SELECT count(*) FROM tq_outbox").fetchone() == (0,)
     assert len(broker.client.list(type="notify").tasks) == 1
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_reported"),
+    [
+        ({"tenant": "acme"}, False),
+        ({"tenant": "acme", "traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}, False),
+        ({"tenant": "bolt"}, True),
+        ({}, True),
+    ],
+)
+def test_dropping_a_repeat_with_other_headers_is_reported(
+    headers, is_reported, url, connection, broker, caplog, monkeypatch
+):
+    monkeypatch.setattr(conflicts, "_DIFFERENT_HEADERS", OnceLogger("tq.outbox"))
+    for delay, each in ((20, {"tenant": "acme"}), (10, headers)):  # The delay makes each repeat a conflict.
+        with connection, outbox(connection):
+            handle = double.options(id=UUID(int=7), delay=delay, headers=each).submit(1)
+        Relay(url, app).send()
+    assert rows(connection) == 0
+    warnings = [record.args for record in caplog.records if record.levelname == "WARNING"]
+    assert warnings == [(double.name, handle.id, "tenant")] * is_reported
