@@ -40,6 +40,7 @@ _BEGIN: Final = "; ".join(
 DROP_TRIGGER: Final = "DROP FUNCTION IF EXISTS tq_outbox_notify() CASCADE"
 """Removes the NOTIFY trigger that tq 0.3.0 created."""
 _ESCAPING: Final = "Percent-encode special characters (@ as %40, / as %2F, % as %25, & as %26)"
+_LITERAL_PLUS: Final = "a + in a parameter of the URL is literal. If you meant a space, write %20"
 
 
 class NoResponse(Exception):
@@ -154,17 +155,27 @@ def _import_driver() -> Any:
 
 def _parse(driver: Any, url: str) -> dict[str, str]:
     """Parse a PostgreSQL URL into connection parameters. The error for an invalid URL never quotes it."""
-    parse = driver.conninfo.conninfo_to_dict if driver.__name__ == "psycopg" else driver.extensions.parse_dsn
-    parameters: dict[str, str] | None = None
-    with suppress(driver.Error, ValueError):  # These errors quote the address, so they must not even be chained.
-        parameters = parse(url)
+    parameters = _try_parse(driver, url)
     # An unescaped delimiter in the password can make libpq read part of it as another parameter (``is_misparsed``).
-    if parameters is None or not url.startswith("postgresql://") or redact_urls.is_misparsed(parameters):
-        raise ConfigError(
-            "the PostgreSQL address is invalid (it is not shown, because it may contain a password). Use "
-            f"postgresql://USER:PASSWORD@HOST:PORT/NAME, with only libpq's parameters after a `?`. {_ESCAPING}"
-        )
-    return parameters
+    if parameters is not None and url.startswith("postgresql://") and not redact_urls.is_misparsed(parameters):
+        return parameters
+    for name in redact_urls.list_quotable_parameters(url):
+        if _try_parse(driver, f"postgresql://?{name}=true") is None:
+            raise ConfigError(
+                f"the PostgreSQL address is invalid, because the relay connects through libpq, which has no parameter "
+                f"`{name}`. Remove it from the relay's URL, or replace it with libpq's equivalent"
+            )
+    raise ConfigError(
+        "the PostgreSQL address is invalid (it is not shown, because it may contain a password). Use "
+        f"postgresql://USER:PASSWORD@HOST:PORT/NAME, with only libpq's parameters after a `?`. {_ESCAPING}"
+    )
+
+
+def _try_parse(driver: Any, url: str) -> dict[str, str] | None:
+    parse = driver.conninfo.conninfo_to_dict if driver.__name__ == "psycopg" else driver.extensions.parse_dsn
+    with suppress(driver.Error, ValueError):  # These errors quote the address, so they must not even be chained.
+        return dict(parse(url))
+    return None
 
 
 class Postgresql(Database):
@@ -177,6 +188,7 @@ class Postgresql(Database):
         self._parameters = {"client_encoding": "UTF8"} | _parse(self._driver, url)
         # If it is unclear where the password ends, it cannot be masked, so the driver's messages are hidden entirely.
         self._has_ambiguous_password = redact_urls.is_ambiguous(url)
+        self._has_literal_plus = "+" in url.partition("?")[2]
         self._connection: Any = None
         self._watchdog = Watchdog(lambda: self._connection)
 
@@ -194,6 +206,10 @@ class Postgresql(Database):
             )
         except UnicodeError:  # Python's resolver raises this for a malformed host name.
             raise self._driver.OperationalError("the host name is invalid") from None
+        except self._driver.OperationalError as error:
+            if self._has_literal_plus:
+                raise self._driver.OperationalError(f"{error} ({_LITERAL_PLUS})") from None
+            raise
         connection.autocommit = True
         return connection
 

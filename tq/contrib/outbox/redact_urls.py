@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from typing import Any, Final
+
+from tq.contrib.outbox.postgresql_urls import to_libpq_url
 
 MASK: Final = "..."
 SECRET_PARAMETERS: Final = ("password", "sslpassword", "oauth_client_secret")
 
 # As in libpq, the user and password end at the first "@" that precedes any "/".
-_URL: Final = re.compile(r"(?P<scheme>[^:]*://)(?:(?P<user>[^:@/]*)(?P<password>:[^@/]*)?@)?(?P<location>[^?]*)")
+_URL: Final = re.compile(r"[^:]*://(?:(?P<user>[^:@/]*)(?P<password>:[^@/]*)?@)?(?P<location>[^?]*)")
 _IN_TEXT: Final = re.compile(r"(://[^\s:/]*:)\S+(?=@)|(password\s*=\s*)\S+", re.IGNORECASE)
 _PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
 
@@ -24,11 +27,11 @@ def redact_url(url: str) -> str:
     if url.lower().startswith("sqlite"):
         # There are no known secrets to pass, so only text that looks like a password is masked.
         return redact(url, ())
-    parts = _URL.match(url)
+    parts = _URL.match(to_libpq_url(url))
     if parts is None:
         return MASK
     user = "" if parts["user"] is None else parts["user"] + (f":{MASK}@" if parts["password"] else "@")
-    return parts["scheme"] + user + parts["location"]
+    return url.partition("://")[0] + "://" + user + parts["location"]
 
 
 def quote_safely(value: object) -> str:
@@ -60,6 +63,13 @@ def is_ambiguous(url: str) -> bool:
     """
     parts = _URL.match(url)
     return parts is not None and "@" in parts["location"]
+
+
+def list_quotable_parameters(url: str) -> list[str]:
+    """Return the names of the URL's parameters, except those that may be the continuation of a password."""
+    query = url.partition("?")[2]
+    names = [] if "@" in query else [item.partition("=")[0] for item in query.split("&") if "=" in item]
+    return list(takewhile(lambda name: name.isidentifier() and not re.search("pass|pwd|secret", name.lower()), names))
 
 
 def list_secrets(parameters: Mapping[str, Any]) -> list[str]:

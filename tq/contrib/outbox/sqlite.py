@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from tq.contrib.outbox.database import Database
+from tq.contrib.outbox.redact_urls import redact
 
 
 def decode_text(value: bytes) -> str | bytes:
@@ -48,6 +49,10 @@ class Sqlite(Database):
         except BaseException:
             self.close()  # This rolls back, and unlike ROLLBACK it also works if SQLite has already done so.
             raise
+
+    def describe(self, error: Exception) -> str:
+        is_missing = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_CANTOPEN
+        return super().describe(error) + (f" ({redact(repr(self.path), ())})" if is_missing else "")
 
     def close(self) -> None:
         if self._connection is not None:

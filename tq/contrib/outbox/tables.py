@@ -9,8 +9,10 @@ from typing import Final
 
 from tq.contrib.outbox.database import Database, use_database
 from tq.contrib.outbox.postgresql import Postgresql
+from tq.contrib.outbox.postgresql_urls import to_libpq_url
 from tq.contrib.outbox.redact_urls import quote_safely, redact_url
 from tq.contrib.outbox.sqlite import Sqlite
+from tq.contrib.outbox.sqlite_urls import find_sqlite_path
 from tq.errors import ConfigError
 
 __all__ = ["Database", "create_tables", "open_database", "redact_url", "statements"]
@@ -62,16 +64,14 @@ def statements(kind: str) -> list[str]:
 def open_database(url: str) -> Database:
     """Return the database at ``postgresql://user@host/name`` or ``sqlite:///shop.db``, without connecting.
 
-    The scheme may name a driver, as in SQLAlchemy's URLs. Raises ConfigError for an invalid address.
+    It may be one of SQLAlchemy's URLs. Raises ConfigError for an invalid address.
     """
     match = re.fullmatch(r"(\w+)(?:\+\w+)?://([^\0]*)", url.lstrip()) if isinstance(url, str) else None
     kind, rest = (match[1].lower(), match[2]) if match else ("", "")
     if kind in ("postgresql", "postgres"):
-        # SQLAlchemy's URLs for asyncpg use `ssl` for libpq's `sslmode`. libpq itself accepts only `ssl=true`.
-        rest = re.sub(r"(?<=[?&])ssl=(?=disable|allow|prefer|require|verify-)", "sslmode=", rest)
-        return Postgresql(f"postgresql://{rest}")
-    if kind == "sqlite" and rest.startswith("/") and rest not in ("/", "/:memory:"):
-        return Sqlite(rest[1:])
+        return Postgresql(to_libpq_url(url))
+    if kind == "sqlite" and rest.startswith("/"):
+        return Sqlite(find_sqlite_path(rest[1:]))
     raise ConfigError(
         f"unsupported database address {f'{kind}://...' if kind else quote_safely(url)}. "
         "Use postgresql://USER@HOST/NAME or sqlite:///FILE. In a Django project, run `manage.py tq_outbox`"
