@@ -6,6 +6,7 @@ Each order from docs/examples/durable_tasks must resume where it stopped, and be
 from __future__ import annotations
 
 import importlib
+import json
 from collections import Counter
 
 import pytest
@@ -37,6 +38,16 @@ def wait_for_leader(nodes: list[Broker]) -> Broker:
 
     eventually("one node is the leader", condition, nodes[0])
     return leaders[0]
+
+
+def describe_saga(client: Client, id: str, order: str) -> str:
+    """Describe an order's task and its refunds, because a saga stays waiting until its compensations have finished."""
+    refunds = [client.get(task.id) for task in client.list_all(type="durable_tasks.order.refund")]
+    own = [task for task in refunds if json.dumps(order).encode() in (task.payload or b"")]
+    lines = [client.steps(id), f"{len(own)} compensations were submitted"]
+    for task in (client.get(id), *own):
+        lines += [f"{task.type} {task.id}: {task.state}", client.explain(task.id), *task.history]
+    return "\n".join(map(str, lines))
 
 
 @pytest.mark.timeout(300)
@@ -110,7 +121,7 @@ def test_each_order_has_one_idempotency_key_despite_kills(
             try:
                 info = client.wait(handle.id, END_SECONDS_MAX)
             except WaitTimeout:
-                pytest.fail(f"{order} did not finish: {client.explain(handle.id)}\n{client.steps(handle.id)}")
+                pytest.fail(f"{order} did not finish:\n{describe_saga(client, handle.id, order)}")
             if order.startswith(DELIVERED_KINDS):
                 assert handle.result() == f"signed {order}"
             else:
