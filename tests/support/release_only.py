@@ -27,7 +27,7 @@ PATHS = (
     "tests/integration/cluster/web/test_http_schema.py",
     "tests/simulation/cluster/test_broker_random.py::test_mutation_is_detected",
     "tests/system/powerloss/test_powerloss.py::test_checks_fail_when_syncs_are_removed",
-    # The errors and values of libraries that CI does not install.
+    # Libraries that CI does not install.
     "tests/integration/libraries/",
     # Long tests whose subject another test in CI covers.
     "tests/integration/cluster/manual/test_multi_tenant_deploy.py",
