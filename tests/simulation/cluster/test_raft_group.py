@@ -117,7 +117,7 @@ def test_an_idle_group_keeps_its_leader():
 
 
 def test_node_returning_from_partition_does_not_disrupt_leader():
-    """H16."""
+    """Without PreVote, the node would return with a higher term and depose the leader."""
     group = started()
     leader = group.elect()
     away = others(group, leader)[0]
@@ -146,7 +146,7 @@ def test_receive_only_node_does_not_disrupt_leader():
 
 
 def test_partitioned_leader_steps_down_and_its_tail_is_replaced():
-    """H9: the old leader's pending reads end, and no read returns stale data."""
+    """The old leader's pending reads end, and no read returns stale data."""
     group = started()
     old = group.elect()
     group.commit(b"before")
@@ -203,7 +203,7 @@ def test_acknowledged_entries_survive_cluster_wide_power_loss():
 
 
 def test_the_stored_commit_index_is_not_ahead_of_the_group():
-    """H5: an unreplicated tail of several synced segments is not committed after the leader restarts."""
+    """An unreplicated tail of several synced segments is not committed after the leader restarts."""
     group = started(segment_bytes=600)
     old = group.elect()
     group.commit(b"before")
@@ -234,7 +234,7 @@ def test_a_node_with_an_empty_log_catches_up_under_load():
 
 
 def test_catch_up_traffic_is_proportional_to_lag():
-    """H2, H14: entries are not resent repeatedly."""
+    """Entries are not resent repeatedly."""
     group = started()
     late = others(group, group.elect())[0]
     group.kill(late)
@@ -257,7 +257,7 @@ def test_catch_up_traffic_is_proportional_to_lag():
 
 @pytest.mark.parametrize("size", [128 * limits.KIB, 5 * limits.MIB])
 def test_large_entries_pass(size):
-    """H12."""
+    """Unmodified PySyncObj fails to replicate an entry of 128 KiB."""
     group = started()
     index = group.commit(bytes(size))
     group.finish()
@@ -294,7 +294,7 @@ def test_a_disk_that_fails_stops_its_node_and_no_other():
 
 
 def test_a_full_disk_acknowledges_nothing():
-    """H5: unmodified PySyncObj acknowledges entries on ENOSPC."""
+    """Unmodified PySyncObj acknowledges entries on ENOSPC."""
     group = started(expected=(StorageFailed,))
     leader = group.elect()
     for name in others(group, leader):
@@ -449,7 +449,7 @@ def test_a_snapshot_survives_a_change_of_leader():
 
 
 def test_interrupted_installation_is_completed_from_any_step():
-    """H6, H10: cut the power at each write and sync, from the first chunk to the end of the installation."""
+    """Cut the power at each write and sync, from the first chunk to the end of the installation."""
     seen = set()
     for step in range(1, 40, EVERY):
         group = started(segment_bytes=600)

@@ -177,7 +177,7 @@ async def test_disk_failure_stops_driver(autojump_clock):
 
 
 async def test_apply_exception_stops_driver_without_retry(broker):
-    """H8: the exception is neither caught nor retried."""
+    """The exception is neither caught nor retried."""
     seen = []
 
     def apply(entry: Entry) -> None:

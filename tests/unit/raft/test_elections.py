@@ -1,4 +1,4 @@
-"""Tests for election hazards (H5, H11, H16), with scripted voters."""
+"""Tests for elections, with scripted voters: durable votes, vote counting, PreVote and leader stickiness."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def silent(harness: ScriptedPeers) -> ScriptedPeers:
 
 
 def test_prevote_precedes_term_increment(harness):
-    """H16: an isolated node does not increment its term."""
+    """An isolated node does not increment its term."""
     for _ in range(5):
         assert harness.start_prevote().term == 0
     assert (harness.journal.term, harness.node.elections.started_count) == (0, 0)
@@ -82,7 +82,7 @@ def test_prevote_from_lower_term_counts(harness):
 
 
 def test_vote_requests_wait_for_own_vote_sync(harness):
-    """H5: a node that forgot its own vote could vote again, and the term could have two leaders."""
+    """A node that forgot its own vote could vote again, and the term could have two leaders."""
     question = harness.start_prevote()
     harness.receive("n2", PreVoteReply(0, question.round, True))
     job = harness.journal.begin_sync()
@@ -107,7 +107,7 @@ def test_vote_requests_are_dropped_after_term_change(harness):
 
 @pytest.mark.parametrize("size", [5, 7])
 def test_duplicate_votes_count_once(size):
-    """H11: duplicate votes and votes from non-members do not count."""
+    """Duplicate votes and votes from non-members do not count."""
     harness = ScriptedPeers(size=size)
     term = harness.campaign().term
     harness.receive("n2", *[Vote(term)] * 9)
@@ -177,7 +177,7 @@ def test_vote_is_dropped_after_term_change(harness):
 
 
 def test_node_votes_once_per_term_across_restarts(harness):
-    """H5: unmodified PySyncObj forgets an unsynced vote."""
+    """Unmodified PySyncObj forgets an unsynced vote."""
     silent(harness).receive("n2", RequestVote(3, 1, 0, False))
     harness.sync()
     harness.sent()
@@ -226,7 +226,7 @@ def test_stale_prevote_gets_current_term(harness):
 
 
 def test_follower_with_live_leader_rejects_elections(harness):
-    """H16: stickiness."""
+    """This rule, leader stickiness, keeps a partitioned or removed node from deposing a healthy leader."""
     harness.replicate(1)
     harness.sync()
     harness.sent()
@@ -390,7 +390,7 @@ def test_leader_ignores_peer_exit():
 
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_leader_without_quorum_steps_down(size):
-    """H9: unmodified PySyncObj serves stale reads for 30 s."""
+    """Unmodified PySyncObj serves stale reads for 30 s."""
     harness = ScriptedPeers(size=size)
     term = harness.become_leader()
     harness.node.propose(b"x")

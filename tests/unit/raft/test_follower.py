@@ -1,4 +1,4 @@
-"""Tests for follower hazards (H1, H2, H5, H14) and term handling, with a scripted leader."""
+"""Tests for a follower, with a scripted leader: syncing, truncation, the commit index, rejections and terms."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def entry(harness: ScriptedPeers, index: int) -> RawEntry:
 
 
 def test_append_is_acknowledged_only_after_sync(harness):
-    """H5."""
+    """Unmodified PySyncObj never syncs, so a power loss could remove acknowledged entries."""
     harness.replicate(1, 1, 1)
     assert [message for _, message in harness.sent() if message.matched_index > 0] == []
     assert harness.log == [1, 1, 1]
@@ -71,7 +71,7 @@ def test_synced_part_of_batch_is_acknowledged(harness):
 
 @pytest.mark.parametrize("again", [(2, 2), (2, 3), (3, 2)], ids=["the same", "a shorter one", "from the middle"])
 def test_duplicate_batch_truncates_nothing(harness, again):
-    """H2: unmodified PySyncObj truncates after the batch's previous entry, losing acknowledged entries."""
+    """Unmodified PySyncObj truncates after the batch's previous entry, losing acknowledged entries."""
     harness.replicate(1, 1, 1, 1)
     harness.sync()
     first, count = again
@@ -97,7 +97,7 @@ def test_truncation_starts_at_first_conflict(harness):
 
 
 def test_commit_index_is_capped_at_match_index(harness):
-    """H1: a heartbeat's commit index must not commit a tail left by an earlier leader."""
+    """A heartbeat's commit index must not commit a tail left by an earlier leader."""
     harness.replicate(1, 1, 1)
     harness.sync()
     harness.receive("n3", append(2, 1, 0, commit=4))
@@ -136,7 +136,7 @@ def test_conflict_with_matched_entry_is_fatal(harness):
 
 
 def test_rejection_includes_next_index(harness):
-    """H14: recovery takes one round trip for any tail."""
+    """Recovery takes one round trip for any tail."""
     harness.replicate(*[1] * 5, commit=3)
     harness.replicate(*[2] * 30, leader="n3", term=2, commit=3)
     harness.sync()
@@ -175,7 +175,7 @@ def test_deferred_truncation_is_dropped_after_term_change(harness):
 
 
 def test_acknowledgement_is_dropped_after_term_change(harness):
-    """H3: an acknowledgement is never relabeled with a newer term."""
+    """An acknowledgement is never relabeled with a newer term."""
     harness.replicate(1, 1)
     harness.sent()
     harness.receive("n3", append(2, 9, 2))
@@ -281,7 +281,7 @@ def test_entry_term_above_leader_term_is_fatal(harness):
 
 
 def test_pickled_entry_is_rejected(harness):
-    """H7."""
+    """PySyncObj would unpickle some types of entries, which lets the sender run code."""
     for first in (b"\x00", b"\x02", b"\x03", b""):
         with pytest.raises(ProtocolError):
             harness.receive("n2", Append(1, 1, 0, 0, 1, 0, 1, ((1, first + b"cos\nsystem\n"),)))
@@ -296,7 +296,7 @@ def test_loss_of_acknowledged_entries_is_fatal(harness):
 
 
 def test_only_voter_replies_count(harness):
-    """H11: a leader that is not in the local log yet is followed, because it may have been added since."""
+    """A leader that is not in the local log yet is followed, because it may have been added since."""
     term = harness.become_leader()
     for message in (ack(term, 2), reject(term, 1, sequence=9, prev=9), Vote(term)):
         harness.receive("n9", message)

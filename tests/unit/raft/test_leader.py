@@ -1,4 +1,4 @@
-"""Tests for leader hazards (H3, H5, H9, H14, H15) and reads, with scripted followers."""
+"""Tests for a leader, with scripted followers: commit rules, stale replies, retransmission, flow control and reads."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_entries_are_sent_before_local_sync(harness):
 
 
 def test_leader_does_not_count_its_unsynced_entries(harness):
-    """H5: one synced follower and an unsynced leader are not a majority of three."""
+    """One synced follower and an unsynced leader are not a majority of three."""
     term = harness.become_leader()
     harness.propose(b"a")
     harness.receive("n2", ack(term, 3))
@@ -82,7 +82,7 @@ def test_entry_commits_when_majority_has_synced(size):
 
 
 def test_acknowledgement_from_earlier_term_is_ignored():
-    """H3: two of five nodes have the entry, and a stale message must not count as a third."""
+    """Two of five nodes have the entry, and a stale message must not count as a third."""
     harness = ScriptedPeers(size=5)
     first = harness.become_leader()
     harness.propose(b"a")
@@ -183,7 +183,7 @@ def test_late_local_sync_does_not_resend_inflight_entries(harness):
 
 
 def test_rejection_resets_next_index_once(harness):
-    """H14: the other in-flight appends are rejected too, and those rejections are ignored."""
+    """The other in-flight appends are rejected too, and those rejections are ignored."""
     term = harness.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
         harness.propose(data)
@@ -214,7 +214,7 @@ def test_rejection_after_reset_is_handled(harness):
 
 
 def test_unresponsive_follower_is_not_flooded(harness):
-    """H15."""
+    """Unmodified PySyncObj repeatedly sends all of a member's missing entries."""
     harness.become_leader()
     data = bytes(100_000)
     for _ in range(300):
@@ -248,7 +248,7 @@ def test_unresponsive_follower_is_not_flooded(harness):
 
 
 def test_messages_are_size_limited_but_fit_any_entry(harness):
-    """H12: unmodified PySyncObj fails at 128 KiB."""
+    """Unmodified PySyncObj fails at 128 KiB."""
     harness.become_leader()
     sizes = [300_000] * 6 + [5_000_000, 10, 10]
     for size in sizes:
@@ -426,7 +426,7 @@ def test_reordered_rejection_is_not_data_loss(harness):
 
 
 def test_read_waits_for_quorum_of_later_round(harness):
-    """H9."""
+    """An earlier round does not show that this node was still the leader when the read arrived."""
     term = harness.become_leader()
     ticket = harness.node.start_read()
     harness.receive("n2", ack(term, 2))

@@ -71,7 +71,7 @@ def test_leader_delivers_all_entries_before_reporting_role():
 
 
 def test_entry_is_delivered_once_even_if_apply_fails():
-    """H8: neither the entry whose apply raised nor its predecessor is delivered again."""
+    """Neither the entry whose apply raised nor its predecessor is delivered again."""
     node = open_leader(SimDisk())
     node.propose(b"a")
     node.propose(b"b")

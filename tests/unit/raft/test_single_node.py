@@ -46,7 +46,7 @@ def test_single_node_reports_leadership_after_first_sync(node):
 
 
 def test_no_tick_while_entries_are_unsynced(leader):
-    """SyncObj would count the entry as committed (H5; line 660)."""
+    """PySyncObj would count the unsynced entry as committed."""
     leader.propose(b"x")
     leader.tick()
     assert (leader.journal.last_index, leader.commit_queue.commit_index) == (3, 2)
@@ -126,7 +126,7 @@ def test_inflight_proposals_are_limited(leader):
 
 
 def test_non_member_messages_are_dropped(leader):
-    """H7, H11: this node is the only member, so it ignores all votes, appends and admin messages."""
+    """This node is the only member, so it ignores all votes, appends and admin messages."""
     for message in (b"", b"\x80", b'{"type": "response_vote"}'):
         leader.receive("n9", message)
     leader.tick()

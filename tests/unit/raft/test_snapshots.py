@@ -162,7 +162,7 @@ def test_new_snapshot_replaces_partial_one(disk):
 
 
 def test_corrupt_snapshot_is_discarded(disk, small_parts):
-    """H10."""
+    """Installing it would replace the node's state with corrupt data."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
     incoming.close()
@@ -176,7 +176,7 @@ def test_corrupt_snapshot_is_discarded(disk, small_parts):
 
 
 def test_corruption_after_completion_is_fatal(disk):
-    """H10: unmodified PySyncObj ignores a corrupt dump and can lead with an empty state."""
+    """Unmodified PySyncObj ignores a corrupt dump and can lead with an empty state."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
     finish(incoming)
@@ -347,7 +347,7 @@ def follower(disk: SimDisk | None = None) -> tuple[ScriptedPeers, IncomingSnapsh
 
 
 def test_snapshot_is_acknowledged_when_durable():
-    """H10."""
+    """The leader treats the acknowledgement as a promise that the entries survive a power loss."""
     harness, incoming = follower()
     snapshot = id_of()
     harness.receive("n2", part(0, b"", snapshot))
@@ -383,7 +383,7 @@ def test_wrong_digest_restarts_transfer():
 
 
 def test_snapshot_does_not_commit_unmatched_tail():
-    """H1: the log has 60 entries from an earlier leader, and the snapshot ends at index 50 in another term."""
+    """The log has 60 entries from an earlier leader, and the snapshot ends at index 50 in another term."""
     harness, _ = follower()
     harness.replicate(*[1] * 60)
     harness.sync()
@@ -519,7 +519,7 @@ def parts(harness: ScriptedPeers) -> list[SnapshotPart]:
 
 
 def test_leader_requests_snapshot_and_sends_chunks():
-    """H15: the leader sends only a probe until the follower replies, and then stays a few chunks ahead."""
+    """The leader sends only a probe until the follower replies, and then stays a few chunks ahead."""
     harness, term = leader_of_a_compacted_log()
     assert harness.node.wants_snapshot
     harness.sent()
@@ -599,7 +599,7 @@ def test_lost_probe_is_resent_after_heartbeat():
 
 
 def test_reply_from_earlier_term_commits_nothing():
-    """H3."""
+    """Unmodified PySyncObj's acknowledgements have no term, so a late one counts in a later term."""
     harness = ScriptedPeers(size=5)
     first = harness.become_leader()
     harness.receive("n4", Stale(first + 1))

@@ -259,7 +259,7 @@ def test_a_new_segment_commits_no_entries():
 
 @pytest.mark.parametrize("seed", range(30))
 def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
-    """H5: an entry that a majority committed may be unsynced locally, so the stored index must not cover it."""
+    """An entry that a majority committed may be unsynced locally, so the stored index must not cover it."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 3)
@@ -341,7 +341,7 @@ def test_compaction_keeps_last_segment_and_later_entries():
 
 @pytest.mark.parametrize("seed", range(6))
 def test_compaction_is_safe_at_every_step(seed):
-    """H6: an interrupted compaction never wipes the log."""
+    """An interrupted compaction never wipes the log."""
     steps = 0
     while True:
         disk = SimDisk()
@@ -574,7 +574,7 @@ def test_failed_sync_is_fatal_and_not_retried(after):
 
 
 def test_reopen_after_failed_sync_rewrites_tail():
-    """H5: the entry is in the page cache but not on disk."""
+    """The entry is in the page cache but not on disk."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 2)

@@ -1,4 +1,4 @@
-"""Tests for membership changes: effective on append, durable, reverted by truncation, one at a time (H4)."""
+"""Tests for membership changes: effective on append, durable, reverted by truncation, one at a time."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def change(harness: ScriptedPeers, *voters: str) -> int:
 
 
 def test_change_takes_effect_on_append(harness):
-    """H4: four voters immediately need a quorum of three."""
+    """Four voters immediately need a quorum of three."""
     term = harness.become_leader()
     index = change(harness, "n1", "n2", "n3", "n4")
     assert harness.node.membership.voters == ("n1", "n2", "n3", "n4")
@@ -153,7 +153,7 @@ def test_nothing_pickled_reaches_the_log(harness):
 
 
 def test_a_second_change_waits_for_the_first(harness):
-    """H4: unmodified PySyncObj never sets its guard variable."""
+    """Unmodified PySyncObj lets several membership changes overlap."""
     term = harness.become_leader()
     harness.node.change_voters(["n1", "n2", "n3", "n4"])
     with pytest.raises(Backpressure, match="not committed yet"):
@@ -253,7 +253,7 @@ def test_single_node_cluster_grows_and_shrinks():
 
 
 def test_follower_adopts_list_on_append_and_reverts_on_truncation(harness):
-    """H4: truncating the tail reverts the change."""
+    """Truncating the tail reverts the change."""
     harness.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
     assert harness.node.membership.voters == tuple(FIVE)
     assert harness.node.leader_id == "n2"
@@ -283,7 +283,7 @@ def test_prevotes_need_a_majority_of_the_latest_list(harness):
 
 
 def test_uncommitted_list_applies_after_restart(harness):
-    """H4: unmodified PySyncObj adopts the list only when it is applied."""
+    """Unmodified PySyncObj adopts the list only when it is applied."""
     harness.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
     harness.sync()
     harness.disk.crash()
@@ -441,7 +441,7 @@ def test_last_member_notifies_removed_peer():
 
 
 def test_removed_node_does_not_disrupt_cluster():
-    """H16."""
+    """In unmodified PySyncObj, any node with a higher term deposes the leader."""
     group = started()
     leader = group.elect()
     gone = next(name for name in group.members if name != leader)
