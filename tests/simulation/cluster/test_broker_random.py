@@ -22,6 +22,7 @@ from tq.broker.core.connection import Connection
 from tq.broker.leader.claims import ClaimManager, ParkedClaim
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.events import EventStream
+from tq.errors import DataDamaged
 from tq.protocol import messages as m
 from tq.sim.disk import SimDisk
 from tq.statemachine.attempts import checkpoint
@@ -229,7 +230,7 @@ def _is_detected(seeds: int) -> bool:
     for seed in range(seeds):
         try:
             run_seed(seed, 300)
-        except Exception:  # noqa: BLE001  # Any exception means that the mutation was detected
+        except (AssertionError, DataDamaged):  # Other errors can mean that the mutation no longer fits the code.
             return True
     return False
 
