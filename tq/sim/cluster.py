@@ -187,13 +187,6 @@ class SimCluster(EventLoop):
         assert leader is not None
         return leader
 
-    def elect_among(self, *excluded: str) -> str:
-        """Run until a node that is not in ``excluded`` is the leader, and return its name."""
-        self.run_until(lambda: self.leader() not in (None, *excluded), 10_000, "a leader")
-        leader = self.leader()
-        assert leader is not None
-        return leader
-
     def _due_ms(self) -> int | None:
         """Return the time of the next network delivery or of the next work of an unpaused host, or None if there is
         neither.

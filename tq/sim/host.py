@@ -293,16 +293,6 @@ class Host:
         self._network.lost_power(self.name)
         self.disk.power_loss(self.random)
 
-    def lose_disk(self) -> tuple[SimDisk, MemoryStore]:
-        """Kill the process and replace the disk with an empty one. Returns the lost disk and store."""
-        if self.is_up:
-            self.kill()
-        lost = self.disk, self.store
-        self.disk = SimDisk()
-        self.store = MemoryStore(self.disk.step)
-        self.synced_entries = SyncedEntries()
-        return lost
-
     def _end_process(self) -> None:
         """Break the client connections and discard all state that only the process held."""
         for client in self.clients:

@@ -11,8 +11,9 @@ from tests.integration.cluster.processes import Sandbox, tq
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
+from tests.support.stored_tasks import open_state
 from tq import Client
-from tq.broker.offline import read_tasks, restore
+from tq.broker.offline import restore
 from tq.statemachine import format_version
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.tasks import tombstones
@@ -51,7 +52,7 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
     with backup.open("rb") as stream:
         restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
     disk.unlock()
-    with read_tasks.open_state(str(restored)) as txn:
+    with open_state(str(restored)) as txn:
         assert format_version.load(txn) == FORMAT
         ids = [bytes.fromhex(id.replace("-", "")) for id in purged.values()]
         assert all(tombstones.find(txn, id) for id in ids)

@@ -9,7 +9,8 @@ import pytest
 
 from tests.integration.upgrade.stored import FOLDER, STATE
 from tests.support.archives import unpack_all
-from tq.broker.offline import read_tasks, restore
+from tests.support.stored_tasks import iter_tasks, open_state
+from tq.broker.offline import restore
 from tq.raft.log.sync import InlineSync
 from tq.raft.membership import bootstrap
 from tq.raft.node import Node
@@ -76,12 +77,12 @@ def test_log_replay_produces_recorded_digest(data: Path) -> None:
 
 
 def test_data_directory_restores_into_new_cluster(data: Path, tmp_path: Path) -> None:
-    with read_tasks.open_state(str(data)) as txn:
-        tasks = {row["id"] for row in read_tasks.iter_tasks(txn, {})}
+    with open_state(str(data)) as txn:
+        tasks = {row["id"] for row in iter_tasks(txn, {})}
     disk = RealDisk(str(tmp_path / "new"))
     disk.lock()
     restored = restore.restore_node(disk, RealClock(), RealRandom(), "n1", str(data))
     disk.unlock()
     assert restored.data_loss is None
-    with read_tasks.open_state(str(tmp_path / "new")) as txn:
-        assert {row["id"] for row in read_tasks.iter_tasks(txn, {})} == tasks
+    with open_state(str(tmp_path / "new")) as txn:
+        assert {row["id"] for row in iter_tasks(txn, {})} == tasks

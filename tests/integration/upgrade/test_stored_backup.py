@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.upgrade.stored import BACKUPS
-from tq.broker.offline import read_tasks, restore
+from tests.support.stored_tasks import iter_tasks, open_state
+from tq.broker.offline import restore
 from tq.system import RealClock, RealDisk, RealRandom
 
 TASKS = {
@@ -59,5 +60,5 @@ def test_backup_restores_all_tasks(name: str, tmp_path: Path) -> None:
         restored = restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
     disk.unlock()
     assert {state: count for state, count in restored.tasks.items() if count} == TASKS[name]
-    with read_tasks.open_state(str(tmp_path)) as txn:
-        assert len(list(read_tasks.iter_tasks(txn, {}, parts=7))) == sum(restored.tasks.values())
+    with open_state(str(tmp_path)) as txn:
+        assert len(list(iter_tasks(txn, {}, parts=7))) == sum(restored.tasks.values())

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 
+from tests.simulation.cluster.membership_checker import MembershipChecker
 from tests.simulation.cluster.network import MessageNetwork
 from tests.simulation.cluster.request_checker import RequestChecker
 from tq import limits
@@ -25,7 +26,6 @@ from tq.raft.snapshots import SnapshotId, find_pending_id, new_digest, read_veri
 from tq.sim.checkers.raft_committed import CommitChecker
 from tq.sim.checkers.raft_leaders import ElectionChecker
 from tq.sim.checkers.raft_logs import LogMatchingChecker
-from tq.sim.checkers.raft_membership import MembershipChecker
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.clock import VirtualClock
 from tq.sim.delayed_sync import DelayedSync

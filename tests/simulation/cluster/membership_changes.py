@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.scripting import ScriptClient
+from tests.simulation.cluster.scripting import ScriptClient, elect_among
 from tq import limits
 from tq.errors import Backpressure, NotLeader
 from tq.protocol import messages as m
@@ -20,7 +20,7 @@ def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
     for _ in range(50):
         try:
             return (
-                ScriptClient(cluster, cluster.elect_among())
+                ScriptClient(cluster, elect_among(cluster))
                 .call(m.ChangeCluster, kind, {"node": name, **arguments})
                 .answer
             )

@@ -14,12 +14,20 @@ from tq.errors import ConfigError, NotLeader
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
+from tq.sim.synced_entries import SyncedEntries
 from tq.store.memory import MemoryStore
 
 
 def lose_disk(cluster: SimCluster, name: str) -> tuple[SimDisk, MemoryStore]:
-    """Give ``name`` an empty disk, and return its old disk and store."""
-    return cluster.hosts[name].lose_disk()
+    """Kill ``name``, give it an empty disk, and return its old disk and store."""
+    host = cluster.hosts[name]
+    if host.is_up:
+        host.kill()
+    lost = host.disk, host.store
+    host.disk = SimDisk()
+    host.store = MemoryStore(host.disk.step)
+    host.synced_entries = SyncedEntries()
+    return lost
 
 
 def replace(cluster: SimCluster, script_client: ScriptClient, name: str, incarnation: bytes | None) -> Any:

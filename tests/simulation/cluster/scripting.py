@@ -85,6 +85,14 @@ def started(seed: int = 1, size: int = 3) -> SimCluster:
     return cluster
 
 
+def elect_among(cluster: SimCluster, *excluded: str) -> str:
+    """Run until a node that is not in ``excluded`` is the leader, and return its name."""
+    cluster.run_until(lambda: cluster.leader() not in (None, *excluded), 10_000, "a leader")
+    leader = cluster.leader()
+    assert leader is not None
+    return leader
+
+
 def leader_and_followers(cluster: SimCluster) -> tuple[str, str, str]:
     leader = cluster.elect()
     follower, other = sorted(cluster.followers())

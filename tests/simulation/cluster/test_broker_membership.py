@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown, voters
-from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, elect_among, leader_and_followers
 from tq import limits
 from tq.broker.cluster.format_gate import LEGACY_FORMAT
 from tq.broker.cluster_member import REMOVED_PEER_LINGER_MS
@@ -88,8 +88,8 @@ def test_uncommitted_removal_does_not_isolate_node() -> None:
     node.change_voters([voter for voter in node.membership.voters if voter != gone])
     cluster.run(2 * REMOVED_PEER_LINGER_MS)
     assert gone not in node.membership.members
-    if cluster.elect_among(old) != gone:
-        ScriptClient(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
+    if elect_among(cluster, old) != gone:
+        ScriptClient(cluster, elect_among(cluster, old)).call(m.ChangeCluster, "transfer", {"to": gone})
     cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
     cluster.network.heal()
     cluster.run_until(lambda: gone in node.membership.members, 15_000, "the list is cut away")
@@ -108,7 +108,7 @@ def test_non_voter_cannot_become_leader() -> None:
             cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "the next leader knows it, too")
             change(cluster, "add", "n4")
             cluster.run(2_000)
-        old = cluster.elect_among()
+        old = elect_among(cluster)
         assert cluster.broker(old).leadership.transfer.try_start("it stops")
         cluster.run_until(lambda old=old: cluster.leader() not in (None, old), 150, "another leader")  # type: ignore[misc]
 
@@ -179,7 +179,7 @@ def test_opposite_change_is_ordered_after_pending_change() -> None:
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    broker = cluster.broker(cluster.elect_among())
+    broker = cluster.broker(elect_among(cluster))
     adding, voting = broker.leadership.membership, broker.node.membership
     adding.add("n4", lambda _answer: None)
     with pytest.raises(Backpressure):
@@ -415,7 +415,7 @@ def test_wrong_clock_has_no_effect_when_node_is_added() -> None:
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    leader = cluster.elect_among()
+    leader = elect_among(cluster)
     cluster.hosts[leader].clock.jump_wall_ms(3_600_000)
     script_client, broker = ScriptClient(cluster, leader), cluster.broker(leader)
     broker.leadership.membership.add("n4", lambda _answer: None)
@@ -479,7 +479,7 @@ def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -
     cluster.run(2_000)
     assert newcomers(cluster) == [gone]
     change(cluster, "add", gone)
-    ScriptClient(cluster, cluster.elect_among()).submit(1)
+    ScriptClient(cluster, elect_among(cluster)).submit(1)
     cluster.run_until(lambda: len(voters(cluster)) == 3, 3 * READY_MS, "three vote")
     assert_replicas_equal(cluster)
 

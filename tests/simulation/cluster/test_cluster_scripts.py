@@ -15,6 +15,7 @@ from tests.simulation.cluster.scripting import (
     ScriptClient,
     _quiet,  # noqa: F401
     assert_replicas_equal,
+    elect_among,
     leader_and_followers,
     lose_power_at_every_step,
     started,
@@ -76,7 +77,7 @@ def test_node_with_lost_disk_is_not_admitted():
     assert host.broker is None, "it votes again under its old name"
     assert host.peers is not None
     assert "cannot rejoin the cluster, because its data directory" in host.peers.refusals[0]
-    ScriptClient(cluster, cluster.elect_among(follower)).submit(1)
+    ScriptClient(cluster, elect_among(cluster, follower)).submit(1)
 
 
 # ---- leaders change ------------------------------------------------------------------------------------
@@ -296,7 +297,7 @@ def test_overwritten_submission_has_unknown_outcome():
     rid = old.ask(m.SubmitTask, [task(1)])
     cluster.run(2)
     cluster.hosts[leader].is_paused = True
-    assert cluster.elect_among(leader) != leader
+    assert elect_among(cluster, leader) != leader
     cluster.network.heal()
     cluster.run(1_000)
     cluster.elect()

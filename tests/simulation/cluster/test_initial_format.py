@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.simulation.cluster.rebuilding import lose_disk
 from tests.simulation.cluster.restoring import restored
 from tests.simulation.cluster.scripting import ScriptClient, started
 from tq.broker.cluster.format_gate import FormatGate
@@ -45,7 +46,7 @@ def test_cluster_that_had_an_older_node_keeps_its_downgrade_window(monkeypatch):
 def test_rejoined_node_keeps_the_downgrade_window_as_the_leader(monkeypatch):
     cluster = start_with_a_task(monkeypatch, "supported_range", lambda _self: [1, FORMAT - 1])
     client, name = ScriptClient(cluster, cluster.elect()), cluster.followers()[0]
-    cluster.hosts[name].lose_disk()
+    lose_disk(cluster, name)
     cluster.start(name)
     cluster.run(3_000)
     client.call(m.ChangeCluster, "add", {"node": name})

@@ -5,11 +5,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 import pytest
 
 from tests.simulation.cluster.membership_changes import READY_MS, change, voters
-from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal
+from tests.simulation.cluster.rebuilding import lose_disk
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, elect_among
 from tq import limits
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
@@ -32,7 +35,7 @@ def without_founders(size: int, seed: int = 1) -> SimCluster:
     cluster.run_until(lambda: len(voters(cluster)) == size, 4 * READY_MS, "all nodes are voters")
     cluster.settle()
     for name in FOUNDERS:
-        cluster.hosts[name].lose_disk()
+        lose_disk(cluster, name)
         cluster.hosts[name].bootstrap_wait_ms = limits.BOOTSTRAP_WAIT_MS
     return cluster
 
@@ -58,7 +61,7 @@ def test_founders_that_restart_together_wait_until_they_are_added_again() -> Non
     cluster.run(5_000)  # the survivors now pause as long as they ever do between connection attempts
     start_founders(cluster)
     assert_founders_wait(cluster)
-    ScriptClient(cluster, cluster.elect_among()).submit(2)
+    ScriptClient(cluster, elect_among(cluster)).submit(2)
     for name in FOUNDERS:
         change(cluster, "add", name)
         host = cluster.hosts[name]
@@ -85,7 +88,7 @@ def test_founders_restart_at_random_times(seed: int) -> None:
         if not host.is_up:
             cluster.start(host.name)
         elif random.below(3) == 0:
-            (host.kill, host.lose_power, host.lose_disk)[random.below(3)]()
+            (host.kill, host.lose_power, partial(lose_disk, cluster, host.name))[random.below(3)]()
         cluster.run(random.below(1_000))
     start_founders(cluster)
     assert_founders_wait(cluster)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown
-from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, elect_among, leader_and_followers
 from tq.config import PeerEntry
 from tq.errors import InvalidRequest
 from tq.protocol import messages as m
@@ -28,11 +28,11 @@ def cluster() -> SimCluster:
 
 
 def plan(cluster: SimCluster, **changes: list[str]) -> Any:
-    return ScriptClient(cluster, cluster.elect_among()).call(m.ChangeCluster, "plan", changes).answer
+    return ScriptClient(cluster, elect_among(cluster)).call(m.ChangeCluster, "plan", changes).answer
 
 
 def refused_kinds(cluster: SimCluster, name: str) -> set[str | None]:
-    nodes = shown(cluster, cluster.elect_among())["nodes"]
+    nodes = shown(cluster, elect_among(cluster))["nodes"]
     return {node["peers"].get(name, {}).get("refused_kind") for node in nodes if node["reachable"]}
 
 
@@ -66,7 +66,7 @@ def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None
     checksummed_file.replace(host.disk, bootstrap.FILE_NAME, foreign.encode())
     cluster.start("n4")
     cluster.run(1_000)
-    reason = cluster.broker(cluster.elect_among()).status.peer_statistics()["n4"]["refused"]
+    reason = cluster.broker(elect_among(cluster)).status.peer_statistics()["n4"]["refused"]
     with pytest.raises(InvalidRequest) as rejected:
         plan(cluster, add=["n4"])
     assert reason in rejected.value.message

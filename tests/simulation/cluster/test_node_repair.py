@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.simulation.cluster.rebuilding import lose_disk
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers, started
 from tq.broker.cluster.corruption_reports import REPORT_EXPIRY_MS
 from tq.broker.offline import rebuild
@@ -50,7 +51,7 @@ def test_member_returns_as_the_incarnation_that_it_offered(position: int) -> Non
     host = cluster.hosts[name]
     cluster_id, old = host.identity.cluster_id, host.identity.incarnation
     assert cluster.hosts[cluster.leader()].node.membership.records[name].incarnation == successors[name] != old
-    host.lose_disk()
+    lose_disk(cluster, host.name)
     rebuild.begin(host.disk, host.random, name, cluster_id, successors[name])
     cluster.start(name)
     assert_replicas_equal(cluster)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.membership_changes import add, change, newcomers
-from tests.simulation.cluster.scripting import ScriptClient
+from tests.simulation.cluster.scripting import ScriptClient, elect_among
 from tq.broker.broker import DISMISS_DRAIN_MS
 from tq.broker.offline import rebuild
 from tq.errors import InvalidRequest, NotLeader
@@ -36,7 +36,7 @@ def test_every_request_is_rejected_with_the_address_of_a_member(cluster: SimClus
     remove(cluster, name)
     assert not cluster.broker(name).is_ready
     cluster.run(500)
-    members = {node.client for node in cluster.broker(cluster.elect_among()).router.address_book.nodes}
+    members = {node.client for node in cluster.broker(elect_among(cluster)).router.address_book.nodes}
     client = cluster.hosts[name].connect()
     rid = client.ask(m.Hello, 1, 1, "script")
     cluster.run_until(lambda: rid in client.answers, 1_000, "HELLO is answered")

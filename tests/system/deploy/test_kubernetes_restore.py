@@ -11,9 +11,9 @@ from pathlib import Path
 import yaml
 
 from tests.integration.cluster.processes import ROOT, Sandbox, tq
+from tests.support.stored_tasks import iter_tasks, open_state
 from tests.system.deploy.kubernetes.sources import documented
 from tq import Client
-from tq.broker.offline import read_tasks
 from tq.raft.membership.bootstrap import Identity
 from tq.system import RealDisk, RealRandom
 
@@ -66,8 +66,8 @@ def test_documented_steps_restore_the_backup(tmp_path: Path) -> None:
     (container,) = yaml.safe_load((tmp_path / "StatefulSet.yaml").read_text())["spec"]["template"]["spec"]["containers"]
     mounted_dir = next(variable["value"] for variable in container["env"] if variable["name"] == "TQ_NODE__DATA_DIR")
     data_dir = mounted_dir.replace("/var/lib/tq", str(disk))
-    with read_tasks.open_state(data_dir) as txn:
-        assert len(list(read_tasks.iter_tasks(txn, {}))) == 1
+    with open_state(data_dir) as txn:
+        assert len(list(iter_tasks(txn, {}))) == 1
     names = ["tq-0.tq", "tq-1.tq", "tq-2.tq"]
     Identity(
         RealDisk(data_dir), RealRandom(), node_id="tq-0.tq", peers=names, has_journal=True

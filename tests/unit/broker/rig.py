@@ -245,11 +245,16 @@ class BrokerRig:
         self.broker.stop()
         self.settle()
 
+    def _can_continue_a_reply(self) -> bool:
+        """Return whether a chunked reply can make progress. The poll is set only while all replies wait for clients."""
+        replies = self.broker.replica.chunked_replies
+        return bool(replies._jobs) and replies._poll_deadline is None
+
     def _pass(self) -> bool:
         moved = False
         for peer in list(self.peers):
             moved |= self._serve(peer)
-        moved |= self.passes.run_once() or self.broker.replica.chunked_replies.has_runnable_work
+        moved |= self.passes.run_once() or self._can_continue_a_reply()
         for peer in list(self.peers):
             if peer.is_reading and peer.socket.to_client:
                 peer.take()

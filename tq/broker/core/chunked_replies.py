@@ -132,14 +132,6 @@ class ChunkedReplies:
         if self._jobs:
             self._poll_deadline = self._deadlines.call_later(BLOCKED_POLL_MS, self._on_poll_deadline)
 
-    @property
-    def has_runnable_work(self) -> bool:
-        """Whether any unfinished response (job) can make progress now.
-
-        ``_poll_deadline`` is set only while all jobs are waiting for clients to read their output.
-        """
-        return bool(self._jobs) and self._poll_deadline is None
-
     def _on_poll_deadline(self) -> None:
         """Wake the event loop, so that it checks again whether a response that waits for its client can continue."""
         self._poll_deadline = None

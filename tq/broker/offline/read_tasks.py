@@ -1,31 +1,23 @@
-"""Reads the tasks in a data directory without a broker, such as one that was moved aside during a rebuild.
-
-The store is opened as a broker would open it. Log entries after its last checkpoint are applied in a transaction that
-is never committed. This shows everything that the directory contains, including entries that no other node had, and
-leaves it unchanged.
-"""
+"""Locks the data directory of a stopped node, and applies the log entries that follow its store's last checkpoint."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from typing import Any, TypeVar
+from contextlib import contextmanager
+from typing import TypeVar
 
 from tq import limits
 from tq.broker.replica.entry_failure import EntryFailed, apply_entry
 from tq.errors import ConfigError, DataDamaged, StorageFailed, Unsupported
-from tq.model.views import TaskView
 from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.format_version import UnsupportedFormat
 from tq.statemachine.log_formats import CHECKSUMS_FORMAT
-from tq.statemachine.views import queries
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY, Store, StoreFull
-from tq.store.txn import ReadTxn
-from tq.system import RealClock, RealDisk
+from tq.system import RealDisk
 
 T = TypeVar("T")
 
@@ -56,23 +48,6 @@ def lock_data_dir(root: str) -> Iterator[RealDisk]:
         disk.unlock()
 
 
-@contextmanager
-def open_state(root: str) -> Iterator[ReadTxn]:
-    """Yield a read-only view of the state in a data directory, for the state machine's queries.
-
-    Raises:
-        ConfigError: ``root`` is not a data directory, or a broker is using it.
-        DataDamaged: The store is corrupt, or entries between the store and the log are missing.
-        StorageFailed, Unsupported: The store cannot be opened.
-    """
-    with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, RealClock())) as store:
-        log = OfflineLogReader(disk)
-        if gap := describe_gap(root, store.checkpointed_index, log):
-            raise DataDamaged(gap)
-        apply_log(log, store)
-        yield store.txn
-
-
 def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | None:
     """Describe the entries that are missing between the store and the log, or return None if there is no gap."""
     # The log starts after `base_index`. A log that was never compacted has `FIRST_BASE_INDEX`, and lacks nothing.
@@ -82,21 +57,6 @@ def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | No
         f"the data in {root} is incomplete: its store ends at entry {state_index}, but its Raft log starts after "
         f"entry {log.base_index}. All changes after entry {state_index} are missing. A backup may contain more"
     )
-
-
-def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[TaskView]:
-    """Yield the tasks that match ``filter``, as the broker would return them to a client.
-
-    ``filter`` is a filter map as a client sends it. ``parts`` is a bit mask of optional task data to include, such as
-    the result or the attempt history. Raises InvalidRequest if the filter is invalid.
-    """
-    cursor: bytes | None = None
-    while True:
-        rows, cursor = queries.list_tasks(txn, filter, limits.LIST_TASKS_MAX, cursor)
-        for row in rows:
-            yield queries.get_task(txn, row["id"], parts) if parts else row
-        if cursor is None:
-            return
 
 
 def retry_if_full(store: Store, change: Callable[[], T]) -> T:

@@ -12,9 +12,10 @@ from typing import NoReturn
 
 import pytest
 
+from tests.support.stored_tasks import iter_tasks, open_state
 from tests.unit.broker.rig import task
 from tests.unit.cli.fake import NOW, FakeClient, run
-from tq.broker.offline import read_tasks, rebuild, restore
+from tq.broker.offline import rebuild, restore
 from tq.cli.commands import backup
 from tq.cli.commands.backup import ATTEMPTS_MAX
 from tq.client.models import BackupPart
@@ -248,8 +249,8 @@ def test_restore_makes_all_unfinished_tasks_pending(tmp_path: Path, file: Path) 
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "3 pending" in done.stderr
-    with read_tasks.open_state(str(tmp_path / "data")) as txn:
-        assert [task_view["state"] for task_view in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
+    with open_state(str(tmp_path / "data")) as txn:
+        assert [task_view["state"] for task_view in iter_tasks(txn, {})] == ["pending"] * 3
     again = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert again.exit_code == 2
     assert "a restore never overwrites data" in again.stderr
@@ -267,7 +268,7 @@ def test_restore_lists_or_omits_api_keys(tmp_path: Path, file: Path, is_preserve
     )
     assert done.exit_code == 0
     assert ("valid: ci. " in done.stderr) == is_preserved
-    with read_tasks.open_state(str(tmp_path / "data")) as txn:
+    with open_state(str(tmp_path / "data")) as txn:
         assert list(Keyring(txn).keys) == (["kkkkkkkkkkkk"] if is_preserved else [])
         timers = [key for key, _ in txn.scan(Table.TIMERS, b"\0", None, 100) if key[0] == Timer.KEY]
         assert len(timers) == is_preserved
@@ -434,8 +435,8 @@ def test_restore_moves_the_nodes_own_files_aside(tmp_path: Path, killed: str) ->
     assert done.exit_code == 0, done.stderr
     assert re.search(rf"written at \d.* to {data}/lost-1", " ".join(done.stderr.split()))
     assert (data / "lost+found").is_dir()
-    with read_tasks.open_state(str(data)) as txn:
-        assert [task_view["state"] for task_view in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
+    with open_state(str(data)) as txn:
+        assert [task_view["state"] for task_view in iter_tasks(txn, {})] == ["pending"] * 3
 
 
 def test_log_that_diverged_from_a_snapshot_is_ignored(tmp_path: Path, state: bytes) -> None:
@@ -514,5 +515,5 @@ def test_restore_warns_about_a_gap_between_store_and_log(tmp_path: Path) -> None
     assert done.exit_code == 0, done.stderr
     gap = "ends at entry 2, but its Raft log starts after entry 50"
     assert gap in " ".join(done.stderr.split())
-    with pytest.raises(DataDamaged, match=gap), read_tasks.open_state(str(old)):
+    with pytest.raises(DataDamaged, match=gap), open_state(str(old)):
         pass

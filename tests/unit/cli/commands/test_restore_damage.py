@@ -12,8 +12,8 @@ import pytest
 
 from tests.simulation.statemachine import indexes
 from tests.support import corruption
+from tests.support.stored_tasks import open_state
 from tests.unit.cli.fake import FakeClient, run
-from tq.broker.offline.read_tasks import open_state
 from tq.model.enums import State
 from tq.model.task_spec import Spec, encode, parse
 from tq.raft.log.recovery import create_restored_journal, open_journal

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.simulation.cluster.membership_checker import MembershipChecker
 from tests.simulation.cluster.request_checker import RequestChecker
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
@@ -15,7 +16,6 @@ from tq.raft.read_index import ReadResult
 from tq.sim.checkers.raft_committed import CommitChecker
 from tq.sim.checkers.raft_leaders import ElectionChecker
 from tq.sim.checkers.raft_logs import LogMatchingChecker
-from tq.sim.checkers.raft_membership import MembershipChecker
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
