@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from uuid import NAMESPACE_OID, uuid5
 
+import tq
 from tests.combination.library import MAY_STAY, Declined
 from tests.combination.slot import Slot
 from tq import Debounce, TaskFailed, Unique, WaitTimeout, current, first, group, patched, sleep
@@ -155,6 +156,10 @@ async def versioned(s):
     s.see("patched", patched(s.name))
 
 
+async def read_clock(s):
+    s.see_stable("now", await s.method(tq, "now"))
+
+
 def doubles(s, count: int = 2):
     return [s.double.task(s.item) for _ in range(count)]
 
@@ -210,4 +215,5 @@ OPERATIONS: dict[str, Operation] = {
     "sleep": durable_sleep,
     "scheduled-run": scheduled_run,
     "patched": versioned,
+    "now": read_clock,
 }
