@@ -540,9 +540,18 @@ class ClassConverter(Converter):
         self._tag_unions = tag_unions
 
     @property
+    def choices(self) -> Mapping[str, Sequence[Any]]:
+        """The allowed JSON values of each written field whose type is a ``Literal``."""
+        raise NotImplementedError
+
+    @property
     def literals(self) -> Mapping[str, Any]:
         """The JSON value of each written field whose type is a ``Literal`` with one value."""
-        raise NotImplementedError
+        return {name: values[0] for name, values in self.choices.items() if len(values) == 1}
+
+    def is_named_by(self, data: Any, field: str) -> bool:
+        """Return whether JSON is an instance of the class, and has a value for ``field``, which is in ``choices``."""
+        return self.can_read(data) and field in data
 
     def has_received(self, restored: Any, field: str) -> bool:
         """Return whether the JSON from which an instance was read had one of the ``literals``."""
@@ -582,11 +591,11 @@ class RecordConverter(ClassConverter):
         self._passive_types = frozenset({cls} if fields and is_passive_dataclass(cls) else ())
 
     @property
-    def literals(self) -> Mapping[str, Any]:
+    def choices(self) -> Mapping[str, Sequence[Any]]:
         return {
-            name: converter.json_values[0]
+            name: converter.json_values
             for name, _, _, converter in self._init_fields
-            if isinstance(converter, LiteralConverter) and len(converter.json_values) == 1
+            if isinstance(converter, LiteralConverter)
         }
 
     def to_exact_json(self, values: list[Any]) -> list[Any] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,7 +11,7 @@ from tq.app.serialization.converters import ClassConverter, check_instance
 from tq.app.serialization.json_options import JsonOptions
 from tq.app.serialization.json_values import ConversionError
 from tq.app.serialization.model_defaults import DefaultsCheck, dump_with_defaults, mark_tags
-from tq.app.serialization.pydantic_models import dump_model, load_model, tag_fields
+from tq.app.serialization.pydantic_models import dump_model, literal_fields, load_model
 from tq.app.serialization.tags import untag
 from tq.app.serialization.unchanged import find_change
 
@@ -27,8 +27,14 @@ class PydanticConverter(ClassConverter):
         self._check = DefaultsCheck(cls)
 
     @property
-    def literals(self) -> Mapping[str, Any]:
-        return {name: tag.value if isinstance(tag, enum.Enum) else tag for name, tag in tag_fields(self.cls).items()}
+    def choices(self) -> Mapping[str, Sequence[Any]]:
+        return {
+            name: [value.value if isinstance(value, enum.Enum) else value for value in values]
+            for name, values in literal_fields(self.cls).items()
+        }
+
+    def is_named_by(self, data: Any, field: str) -> bool:
+        return self.can_read(data) and self.has_received(self.from_json(data), field)  # The field may have an alias.
 
     def has_received(self, restored: Any, field: str) -> bool:
         # The model's own serializer can omit the field, or write it under a name that is not read.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
-from tq.app.serialization.json_values import SCALARS, ConversionError
+from tq.app.serialization.json_values import ConversionError
 from tq.app.serialization.layouts import COLLECTIONS, LAYOUTS, LEAVES, Layout
 from tq.app.serialization.library_values import coerce_fields
 from tq.app.serialization.nested_values import children_of, replace_children
@@ -31,11 +31,18 @@ def iter_models(value: Any) -> Iterator[Any]:
     seen, pending = {}, [value]
     while pending:
         value = pending.pop()
-        if value.__class__ not in SCALARS and id(value) not in seen:
+        if value.__class__ not in LEAVES and id(value) not in seen:
             seen[id(value)] = value  # Holding the value keeps its `id` unique.
-            if is_model(value.__class__):
+            if LAYOUTS[value.__class__].is_model:
                 yield value
             pending += children_of(value)
+
+
+def iter_omitted_defaults(value: Any) -> Iterator[tuple[type, str, Any, bool]]:
+    """Yield the class, name and value of each unset field in a value's models, and whether a factory generated it."""
+    for model in iter_models(value):
+        for name, field, default in _unset(model):
+            yield type(model), name, default, _is_generated(field, default)
 
 
 # ---- Storing -----------------------------------------------------------------------------------------

@@ -63,10 +63,18 @@ def is_tag(field: Any) -> bool:
     return get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
 
 
+def literal_fields(cls: Any) -> dict[str, tuple[Any, ...]]:
+    """Return the allowed values of each ``Literal`` field that a model serializes, by the field's name."""
+    return {
+        name: get_args(field.annotation)
+        for name, field in cls.model_fields.items()
+        if get_origin(field.annotation) is Literal and not field.exclude
+    }
+
+
 def tag_fields(cls: Any) -> dict[str, Any]:
     """Return the only allowed value of each tag that a model serializes, by the field's name."""
-    fields = cls.model_fields.items()
-    return {name: get_args(field.annotation)[0] for name, field in fields if is_tag(field) and not field.exclude}
+    return {name: values[0] for name, values in literal_fields(cls).items() if len(values) == 1}
 
 
 def dump_model(model: Any, *, by_alias: bool, exclude_unset: bool) -> Any:

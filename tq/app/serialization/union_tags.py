@@ -48,12 +48,28 @@ class TaggingUnionConverter(UnionConverter):
         if name is None or name in self._members:
             return super()._read(data)
         namesakes = (each for each in self._classes.values() if is_name_of(name, each.name))
-        converter = self._nested.get(name) or next(namesakes, None)
+        converter = self._nested.get(name) or next(namesakes, None) or self._find_renamed(data[TAG_PREFIX + name])
         if converter is not None:
             return converter.from_json(data[TAG_PREFIX + name])
         if self.has_user_class:
             raise unknown_member_error(name, self._union_name)
         return super()._read(data)
+
+    def _find_renamed(self, data: Any) -> Converter | None:
+        """Return the class of a value whose tag is unknown, if its ``Literal`` field identifies one."""
+        classes = self._classes.values()
+        return next(
+            (each for field in self._wide_discriminators for each in classes if each.is_named_by(data, field)), None
+        )
+
+    @cached_property
+    def _wide_discriminators(self) -> list[str]:
+        """The ``Literal`` fields that tell the classes apart, although one class allows several values.
+
+        The writer ignores such fields, and tags the classes. In a union that needs no tags, an unknown tag is rejected,
+        because it shows that the fields of the writer's classes did not differ.
+        """
+        return [] if self._discriminators else _distinct_fields([each.choices for each in self._classes.values()])
 
     @cached_property
     def _classes(self) -> dict[str, ClassConverter]:
@@ -62,7 +78,9 @@ class TaggingUnionConverter(UnionConverter):
     @cached_property
     def _discriminators(self) -> list[str]:
         """The ``Literal`` fields that have a different value in each of the classes."""
-        return _distinct_fields([each.literals for each in self._classes.values()])
+        return _distinct_fields(
+            [{name: [value] for name, value in each.literals.items()} for each in self._classes.values()]
+        )
 
     @cached_property
     def _confusable(self) -> set[str]:
@@ -118,6 +136,8 @@ def _resolve(converter: Converter) -> Converter:
     return converter
 
 
-def _distinct_fields(literals: Sequence[Mapping[str, Any]]) -> list[str]:
-    shared = [name for each in literals[:1] for name in each if all(name in other for other in literals)]
-    return [name for name in shared if len({each[name] for each in literals}) == len(literals)]
+def _distinct_fields(choices: Sequence[Mapping[str, Sequence[Any]]]) -> list[str]:
+    """Return the fields that every class has, and for which no two classes allow the same value."""
+    shared = [name for each in choices[:1] for name in each if all(name in other for other in choices)]
+    values = {name: [value for each in choices for value in set(each[name])] for name in shared}
+    return [name for name in shared if len(set(values[name])) == len(values[name])]

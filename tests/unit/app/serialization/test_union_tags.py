@@ -387,3 +387,23 @@ def test_child_id_does_not_depend_on_the_tags_of_dict_keys():
 @pytest.mark.parametrize(("edition", "tag_unions"), [(None, None), (2027, True)])
 def test_edition_selects_the_option(edition, tag_unions):
     assert App(edition=edition).codec.tag_unions is tag_unions
+
+
+@pytest.mark.parametrize("style", ["model", "model with an alias", "dataclass"])
+def test_literal_with_several_values_identifies_a_renamed_class(style):
+    def declare(name, *kinds):
+        if style == "dataclass":
+            return dataclasses.make_dataclass(name, [("kind", Literal[kinds], kinds[0])])
+        alias = "type" if style == "model with an alias" else None
+        config = ConfigDict(populate_by_name=True)
+        return create_model(name, __config__=config, kind=(Literal[kinds], Field(kinds[0], alias=alias)))
+
+    old = declare("Usage", "usage"), declare("Action", "pause", "resume"), declare("Refund", "refund")
+    new = declare("UsageEvent", "usage"), declare("Command", "pause", "resume")
+    assert transfer(old[0](), union(*old), union(*new)) == new[0]()
+    assert transfer(old[1](kind="resume"), union(*old), union(*new)) == new[1](kind="resume")
+    duplicate = declare("Duplicate", "usage")
+    with pytest.raises(InvalidRequest, match="Duplicate"):
+        transfer(duplicate(), old[0] | duplicate, old[0] | old[2])
+    with pytest.raises(InvalidRequest, match="Refund"):
+        transfer(old[2](), union(*old), union(*new))

@@ -1,0 +1,109 @@
+"""A deploy that changes the default of a field that a stored result omits is reported, and the new value applies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import Field, SecretStr, create_model
+
+from tq import App, JsonCodec, current, sleep, step
+from tq.app.durable import stored_defaults
+from tq.model import step_record
+from tq.model.exported_history import ExportedHistory
+from tq.testing import memory_broker
+from tq.util.warn_once import OnceLogger
+from tq.worker.durable.dry_run import read_only, replay_history
+from tq.worker.handlers import LoadedApp
+
+PRICE, HIGHER_PRICE = (int, 1000), (int, 1200)
+# Each row has the field before and after the deploy, and the change that is reported.
+CHANGES: dict[str, tuple[Any, Any, str | None]] = {
+    "constant": (PRICE, HIGHER_PRICE, "from 1000 to 1200"),
+    "none": ((int | None, None), (int | None, 5), "from null to 5"),
+    "factory": ((list[int], Field(default_factory=list)), (list[int], Field(default_factory=lambda: [1])), "[] to [1]"),
+    "end of a long text": ((str, "a" * 500), (str, "a" * 499 + "b"), "aaa... ("),
+    "unchanged": (PRICE, PRICE, None),
+    "order of a set": ((set[int], {0, 8}), (set[int], {8, 0}), None),
+    "added": (None, PRICE, None),
+    "removed": (PRICE, None, None),
+    "without JSON": ((Any, object()), (Any, object()), None),
+    "secret": ((SecretStr, SecretStr("old")), (SecretStr, SecretStr("new")), None),
+}
+
+
+class Wrapper:
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        return JsonCodec().encode(value, hint)
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        return JsonCodec().decode(data, content_type, hint)
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stored_defaults, "_CHANGES", OnceLogger())
+
+
+def build(field: Any, source: str, codec: Any) -> App:
+    app = App(edition=2027, codec=codec)
+    quote = create_model("Quote", **({"cents": field} if field else {}))
+    signal = app.signal("quote", list[quote])
+
+    def make_quotes():
+        return [quote(), quote()]
+
+    make_quotes.__annotations__["return"] = list[quote]
+    child = app.task(name="child")(make_quotes)
+    get = {"step": step(name="quote")(make_quotes), "child": lambda: child.task().result(), "signal": signal.receive}
+
+    @app.durable_task(name="trial")
+    def trial() -> str:
+        for _ in range(2):
+            if source == "signal":
+                signal.send(current().id, make_quotes())
+            quotes = get[source]()
+            sleep(60)
+        sleep(60)
+        return repr(quotes[0])
+
+    return app
+
+
+def deploy(caplog, before: Any, after: Any, source: str = "step", codec: Any = None) -> tuple[list[str], Any, str]:
+    """Return the notes of the deploy check, which the worker must log once too, the old history and the result."""
+    old, new = build(before, source, codec), build(after, source, codec)
+    with memory_broker() as broker:
+        worker = broker.run(old)
+        handle = old.tasks["trial"].submit()
+        broker.advance(90)
+        worker.stop()
+        history = ExportedHistory.from_json(broker.client.export_history(handle.id))
+        loaded = LoadedApp(new.handlers, [], {}, new)
+        with read_only(loaded):
+            report = replay_history(loaded, history)
+        broker.run(new)
+        result = handle.result()
+    logged = [line for line in caplog.messages if "Quote.cents" in line]
+    assert (report.status, len(logged)) == ("ok", len(report.notes))
+    return list(report.notes), history, result
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_only_a_changed_default_is_reported(caplog, change: str) -> None:
+    before, after, reported = CHANGES[change]
+    notes, _history, _result = deploy(caplog, before, after)
+    assert [reported in note for note in notes] == [True] * bool(reported)
+
+
+@pytest.mark.parametrize("source", ["step", "child", "signal"])
+def test_default_is_stored_once_and_is_not_restored(caplog, source: str) -> None:
+    notes, history, result = deploy(caplog, PRICE, HIGHER_PRICE, source)
+    stored = [record.defaults for _time_ms, row in history.rows if (record := step_record.decode(row)).defaults]
+    assert (len(notes), stored, result) == (1, [{"Quote.cents": "1000"}], "Quote(cents=1200)")
+
+
+@pytest.mark.parametrize(("codec", "count"), [(JsonCodec(), 1), (JsonCodec(store_defaults=False), 0), (Wrapper(), 0)])
+def test_codec_can_turn_the_check_off(caplog, codec: Any, count: int) -> None:
+    notes, _history, _result = deploy(caplog, PRICE, HIGHER_PRICE, codec=codec)
+    assert len(notes) == count
