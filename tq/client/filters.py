@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from tq import limits
 from tq.client.ids import to_text
@@ -39,6 +39,9 @@ class Filters(TypedDict, total=False):
         ended_since: Match tasks that finished at or after this time.
         ended_until: Match tasks that finished before this time.
         older_than: Match tasks that finished at least this many seconds ago.
+        unique_key: ``"held"`` matches a task if another task holds its unique key, and ``"free"`` matches all other
+            tasks. With ``"free"``, a bulk retry gives no key a second holder. Keys with ``during="pending"`` or a
+            ``ttl`` count as free.
     """
 
     state: str | Iterable[str] | None
@@ -55,6 +58,7 @@ class Filters(TypedDict, total=False):
     ended_since: Moment | None
     ended_until: Moment | None
     older_than: Seconds | None
+    unique_key: Literal["free", "held"] | None
 
 
 class EventFilters(TypedDict, total=False):
@@ -91,7 +95,7 @@ def encode_event_filters(filters: EventFilters) -> EventFilter | None:
     return None if event_filter == EventFilter() else event_filter
 
 
-_STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "place", "payload")
+_STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "place", "payload", "unique_key")
 _TIME_FILTERS = {
     "created_since": "created_since_ms",
     "created_until": "created_before_ms",

@@ -351,3 +351,9 @@ NODE_KEYS: Final = (
 
 Unknown values are null instead of missing, because programs read the status precisely when a node is down.
 """
+
+
+KEY_FREE: Final = "free"
+KEY_HELD: Final = "held"
+KEY_STATUSES: Final = (KEY_FREE, KEY_HELD)
+"""The values of the filter ``unique_key``: whether another task holds a task's unique key."""

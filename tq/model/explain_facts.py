@@ -81,6 +81,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     cleanup: CleanupStatus
     cleanup_task: IdT  # The child or compensation that accounts for that status.
     unfinished_children: list[list[Any]]  # [id, type, state] of some children that have outlived the task.
+    is_key_held: bool  # It has finished, and another task holds its unique key.
     is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
     is_undone_by_parent: bool  # The cause of ``is_undone`` is a parent's compensation of this task or group.
     run_again_by: IdT  # The task that took over its steps.

@@ -196,14 +196,25 @@ class ErrorGroupView(TypedDict):
     name: str  # The step or function that raised the error.
     error: str  # The error's class, with its location if that is known.
     count: int
-    example: str  # The ID of the task that has had the error longest.
-    since: float  # The Unix time at which that task first had it.
+    example: str  # The ID of the task with the most tries.
+    tries: int  # How often that task has had the error in a row.
+    since: float | None  # For pauses, the Unix time at which the first one began.
+
+
+class SharedKeyView(TypedDict):
+    """The unfinished tasks of one type whose unique key an older task holds too. Clients pass it on as JSON."""
+
+    type: str
+    count: int
+    example: str
 
 
 class FindingsView(TypedDict, total=False):
     """The fields of a queue that has unfinished tasks that need attention (see ``views/task_findings.py``)."""
 
     error_pauses: list[ErrorGroupView]
+    failing_steps: list[ErrorGroupView]
+    shared_keys: list[SharedKeyView]
 
 
 class BlockedView(TypedDict, total=False):

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from tq.model.enums import KEY_FREE
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.status import ClusterStatus
-from tq.model.views import BlockedScheduleView, ErrorGroupView
+from tq.model.views import BlockedScheduleView, ErrorGroupView, SharedKeyView
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
 from tq.util.quantities import pluralize
@@ -55,6 +56,8 @@ CODES: Final = (
     "failing_worker",
     "rejected",
     "error_pause",
+    "failing_steps",
+    "shared_key",
 )
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -70,9 +73,12 @@ fail.
 """
 RECENT_INTERVALS: Final = 3
 """The number of five-minute intervals that count as recent."""
+STEP_TRIES_MIN: Final = 10
+"""A failing step is a problem after this many tries, even in fewer than ``FAILING_COUNT_MIN`` tasks."""
 REJECTIONS_MIN: Final = 3
 """A limit is an urgent problem if calls have paused it this often while none has finished."""
 RETRY_ACTION: Final = "find the cause, then retry or delete them"
+REVIEW_ACTION: Final = "review them, then retry or delete them individually"
 RUN_AGAIN_ACTION: Final = "find the cause, then run them again or delete them"
 
 
@@ -167,7 +173,16 @@ class Failures(Protocol):
 
     @property
     def is_retry_unsafe(self) -> bool:
-        """Whether a bulk retry would repeat some of the compensated tasks."""
+        """Whether a bulk retry would repeat compensated tasks, or could not leave out those in ``held_keys``."""
+
+    @property
+    def held_keys(self) -> int: ...
+    @property
+    def needs_key_filter(self) -> bool: ...
+    @property
+    def handled(self) -> int: ...
+    @property
+    def lately_handled(self) -> Sequence[int]: ...
 
     @property
     def lately(self) -> Sequence[int]:
@@ -280,13 +295,13 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
 
     The group is a problem if it has dead tasks. The problem is urgent if the group has many recent failures and a large
     share of its queue's attempts fail. Tasks whose steps were compensated (undone) cannot be retried, so the advice
-    differs for them.
+    differs for them. Failures that the application has handled are not urgent, and do not raise the problem's rank.
 
     ``rates`` holds the queue's submitted, completed and failed tasks per second, or None if the queue is not busy.
     """
     _submitted, completed, failed = rates or (0.0, 0.0, 0.0)
     failure_share = failed / (completed + failed) if failed else None
-    recent_failure_count = sum(group.lately[-RECENT_INTERVALS:])  # `lately` has one count per five-minute interval.
+    recent_failure_count = sum(group.lately[-RECENT_INTERVALS:]) - sum(group.lately_handled[-RECENT_INTERVALS:])
     has_large_share = (failure_share or 1.0) >= FAILING_SHARE_MIN  # An unknown share is assumed to be large.
     is_failing = recent_failure_count >= FAILING_COUNT_MIN and has_large_share
     if not group.dead and not is_failing:
@@ -304,20 +319,43 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
         return Problem(
             "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", count=group.retrying
         )
-    task_filter = build_group_filter(group)
-    # Each option gets a `{}` placeholder, which `quote_command` fills with the quoted value.
-    options = " ".join(f"--{name} {{}}" for name in task_filter)
-    text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}"
+    text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}{_describe_exceptions(group)}"
+    count = group.dead - group.handled
+    if not count or group.compensated + group.held_keys == group.dead or group.is_retry_unsafe:
+        action = RUN_AGAIN_ACTION if count and not group.held_keys else REVIEW_ACTION
+        command = _format_command("list", build_group_filter(group))
+        return Problem("dead", urgency, text, group.queue, group.first_at, action, command, count=count)
+    task_filter, count = build_retry_filter(group), max(1, count - group.held_keys)
+    command = _format_command("retry", task_filter)
+    return Problem(
+        "dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, tasks=task_filter, count=count
+    )
+
+
+def _describe_exceptions(group: Failures) -> str:
+    """Return a sentence for each kind of dead task in the group that should not be retried."""
+    text = ""
+    if group.handled:
+        text += f". A parent task or group has handled {pluralize(group.handled, 'failure')}"
+    if group.held_keys:
+        text += (
+            f". {pluralize(group.held_keys, 'task')} would run alongside another with the same unique key if retried"
+        )
     if group.compensated:
         text += f". {pluralize(group.compensated, 'task')} cannot be retried after compensation: use `tq run-again ID`"
         text += ", with the parent's ID if the parent has compensated the task"
-    if group.compensated == group.dead or group.is_retry_unsafe:
-        command = quote_command(f"tq list --state dead {options}", *task_filter.values())
-        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, count=group.dead)
-    command = quote_command(f"tq retry --state dead {options}", *task_filter.values())
-    return Problem(
-        "dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, tasks=task_filter, count=group.dead
-    )
+    return text
+
+
+def _format_command(verb: str, task_filter: dict[str, str]) -> str:
+    # Each option gets a `{}` placeholder, which `quote_command` fills with the quoted value.
+    options = " ".join(f"--{name.replace('_', '-')} {{}}" for name in task_filter)
+    return quote_command(f"tq {verb} --state dead {options}", *task_filter.values())
+
+
+def build_retry_filter(group: Failures) -> dict[str, str]:
+    """Return the filter for a retry of a group, which gives no unique key a second holder."""
+    return build_group_filter(group) | ({"unique_key": KEY_FREE} if group.needs_key_filter else {})
 
 
 def build_group_filter(group: Failures) -> dict[str, str]:
@@ -356,6 +394,8 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
 
     if queue.diverged:
         problems += _report_pauses(queue)
+    problems += _report_failing_steps(queue)
+    problems += [_report_shared_key(name, view) for view in queue.more.get("shared_keys", ())]
     if settings.max_length is not None and queue.length >= settings.max_length:
         text = f"Queue {name} is full and rejects new tasks (maximum length {settings.max_length:,})"
         report(
@@ -433,6 +473,28 @@ def _report_pauses(queue: Queue) -> Iterator[Problem]:
         )
         action = "deploy matching code, or resolve the tasks"
     yield Problem("diverged", "now", text, queue.name, None, action, "tq resolve", count=count)
+
+
+def _report_failing_steps(queue: Queue) -> Iterator[Problem]:
+    """Yield a problem for each step that keeps failing in many tasks, or that has failed often."""
+    groups: list[ErrorGroupView] = queue.more.get("failing_steps", [])
+    for group in groups:
+        if group["count"] < FAILING_COUNT_MIN and group["tries"] < STEP_TRIES_MIN:
+            continue
+        text = (
+            f"Step {group['name']} keeps failing in {pluralize(group['count'], 'task')} of queue {queue.name}, "
+            f"for up to {group['tries']:,} tries: {group['error'].rpartition('.')[2]}"
+        )
+        urgency: Urgency = "now" if group["count"] >= FAILING_COUNT_MIN else "today"
+        action, command = "find the cause, and the steps continue automatically", f"tq explain {group['example']}"
+        yield Problem("failing_steps", urgency, text, queue.name, None, action, command, count=group["count"])
+
+
+def _report_shared_key(queue: str, view: SharedKeyView) -> Problem:
+    tasks = f"{pluralize(view['count'], 'task')} of type {view['type']} in queue {queue}"
+    text = f"Another unfinished task holds the unique key of {tasks}"
+    action, command = "if only one of each pair may run, cancel the other", f"tq explain {view['example']}"
+    return Problem("shared_key", "now", text, queue, None, action, command, count=view["count"])
 
 
 def _report_schedule(view: BlockedScheduleView) -> Problem:

@@ -53,7 +53,7 @@ class Problem:
         action: The suggested fix.
         command: The command for that fix.
         tasks: A filter that matches the affected tasks, if they can be retried.
-        count: The number of affected tasks. It is 0 for a node's problem or a deliberate pause.
+        count: The number of affected tasks. It is 0 for a node's problem, a deliberate pause or handled failures.
     """
 
     code: str

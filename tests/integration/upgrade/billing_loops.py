@@ -1,7 +1,7 @@
 """Subscription loops that run on every release with editions, and use the newer features where they exist.
 
-``RELEASE`` selects the version of this application: ``first``, ``typo``, ``fixed`` or ``options``. Each period ends
-with a signal, and each charge is appended to ``LEDGER``.
+``RELEASE`` selects the version of this application: ``first``, ``typo``, ``fatal``, ``fixed`` or ``options``. Each
+period ends with a signal, and each charge is appended to ``LEDGER``.
 """
 
 import os
@@ -33,6 +33,8 @@ def make_quote(period: int) -> Quote:
 def bill(customer: str, quote: Quote) -> None:
     if RELEASE == "typo":
         raise NameError("amuont")
+    if RELEASE == "fatal":
+        raise tq.Fatal("a bad deploy")
     with Path(LEDGER).open("a") as ledger:
         print(customer, quote.period, quote.cents, "new" if IS_NEW else "old", file=ledger)
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.integration.cluster.processes import eventually
+from tests.integration.cluster.processes import eventually, tq
 from tests.integration.upgrade import released
 from tests.integration.upgrade.billing_loops import LEDGER
 from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S, run, use_version
 from tq import Client
-from tq.statemachine.log_formats import RUN_OPTIONS_FORMAT
+from tq.statemachine.log_formats import KEY_FILTER_FORMAT, RUN_OPTIONS_FORMAT
 
 pytestmark = pytest.mark.parametrize("old", [released.NINTH], ids=lambda release: release.commit, indirect=True)
 CUSTOMERS = ["ana", "bo", "cy", "di"]
@@ -117,3 +117,31 @@ def test_loops_continue_with_old_and_new_workers(sandbox, old):
         assert {client.wait(id, WAIT_S).result for id in billing.ids} == {b"%d" % billing.period}
     charges = sorted((customer, int(period), cents) for customer, period, cents, _version in billing.read_ledger())
     assert charges == [(customer, period, "1000") for customer in CUSTOMERS for period in range(1, billing.period)]
+
+
+def test_bulk_retry_leaves_out_old_loops_that_have_been_replaced(sandbox, old):
+    broker = sandbox.broker(SETTINGS)
+    use_version(broker, old)
+    broker.start_ready()
+    with Client(broker.address, timeout=WAIT_S) as client:
+        billing = Billing(sandbox, old, broker, client)
+        worker = billing.start_worker("old", "fatal")
+        billing.send(b"true")
+        billing.until(lambda: {task.state for task in billing.tasks()} == {"dead"})
+        assert worker.stop() == 0
+        run("from billing_loops import *; subscription.submit('ana')", broker.address, old.code)
+        assert tq("retry", billing.ids[-1], brokers=broker.address).returncode == 0
+        assert broker.stop() == 0
+        use_version(broker, None)
+        broker.start_ready()
+
+        # The filter would end the downgrade window, so no bulk retry is suggested.
+        assert "tq retry" not in tq("doctor", brokers=broker.address).stdout
+        assert [task.id for task in client.list(state="dead", unique_key="held").tasks] == billing.ids[:1]
+        assert billing.log_format() == old.release.formats
+
+        assert client.retry_where(state="dead", unique_key="free").done == len(CUSTOMERS) - 2
+        assert billing.log_format() >= KEY_FILTER_FORMAT
+        assert "unique key" in tq("retry", billing.ids[0], brokers=broker.address).stderr
+        assert len(client.list(state="live", unique_key="held").tasks) == 2
+        assert "have the same unique key" in tq("doctor", brokers=broker.address).stdout

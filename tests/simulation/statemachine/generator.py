@@ -36,6 +36,7 @@ from tq.testing.quiescence import BACKGROUND_TIMERS
 START_MS = 1_700_000_000_000
 QUEUES = ["q1", "q2"]
 TYPES = ["a", "b"]
+KEY_FILTERS = (Filter(unique_key="free"), Filter(unique_key="held"))
 RUN_OPTIONS = (
     [],
     [[250, None, None]],
@@ -234,7 +235,7 @@ class CommandGenerator:
 
     def bulk(self) -> c.Command:
         operation = self.new_id("o")
-        filter_ = self.pick(Filter(), Filter(queue=QUEUES[0]), Filter(payload="run")).to_command()
+        filter_ = self.pick(Filter(), Filter(queue=QUEUES[0]), Filter(payload="run"), *KEY_FILTERS).to_command()
         return self.audit_some(
             self.pick(
                 c.JobStart(operation, self.random.randrange(2), filter_),

@@ -609,6 +609,11 @@ class Model:
             and (task.state in QUEUED_STATES or (task.state is State.RUNNING and task.spec.unique[1] != UNIQUE_PENDING))
         ]
 
+    def has_other_holder(self, task: Task) -> bool:
+        key, during = task.spec.unique or (None, UNIQUE_PENDING)
+        is_checked = during != UNIQUE_PENDING and task.spec.unique_ms is None
+        return is_checked and any(id != task.id for id in self.holders(key))
+
     def create(self, spec: Spec, raw: bytes) -> Any:
         task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_queue_defaults(spec, raw))
         task.has_children = any(spec.id in other.references for other in self.tasks.values())
@@ -1359,7 +1364,7 @@ class Model:
     def job_start(self, command: c.JobStart) -> list[Any]:
         """Start a bulk operation. Tasks that finish later are outside its scope."""
         state, queue, type_, tag, before, *newer_fields = command.filter
-        text = newer_fields[-1] if newer_fields else ""  # Of these fields, only the search in payloads is modelled.
+        *_unmodelled, text, unique_key = [*newer_fields, *[None] * 10][:10]
         possible = [end for end in sorted(FINAL_STATES) if command.verb == PURGE or end is not State.COMPLETED]
         if command.verb == CANCEL:
             possible = [one for one in State if one not in FINAL_STATES]
@@ -1374,7 +1379,8 @@ class Model:
                 state in (None, task.state)
                 and queue in (None, task.spec.queue)
                 and type_ in (None, task.spec.type)
-                and text.encode() in task.spec.payload
+                and (text or "").encode() in task.spec.payload
+                and unique_key in (None, "held" if self.has_other_holder(task) else "free")
                 and (tag is None or tag in task.spec.tags)
                 and (before is None or (task.ended is not None and task.ended < before))
             )

@@ -340,7 +340,7 @@ def test_documentation_lists_exactly_the_metrics(rig: Rig, monkeypatch: pytest.M
         rig.broker.tick()
         rig.run()
     rig.submit(1)
-    group = {"type": "bill", "name": "charge", "error": "NameError", "count": 1, "example": "", "since": 0}
+    group = {"type": "bill", "name": "charge", "error": "NameError", "count": 1, "example": "", "tries": 1, "since": 0}
     monkeypatch.setattr(task_findings._ErrorGroups, "largest", lambda _groups: [(number, [group]) for number in (0, 1)])
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
     real = []

@@ -278,6 +278,14 @@ CASES: list[tuple[Message, str]] = [
         "00000026 0d 860650bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbf6a16573746174656464656164186419ea60",
     ),
     (
+        m.RetryTasks(6, OP, [ID], reports_keys=True),
+        "0000002c 0d 890650bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb8150000102030405060708090a0b0c0d0e0ff6f600f4f6f5",
+    ),
+    (
+        m.RetryReply(6, 42, [[2, None]], None, [ID]),
+        "0000001c 8d 8506182a818202f6f68150000102030405060708090a0b0c0d0e0f",
+    ),
+    (
         m.RetryReply(6, 42, [[2, None]], None),
         "0000000a 8d 8406182a818202f6f6",
     ),
@@ -514,6 +522,10 @@ CASES: list[tuple[Message, str]] = [
     (
         m.Failures(23, True, True, True),
         "00000006 36 8417f5f5f5",
+    ),
+    (
+        m.Failures(23, True, True, True, True),
+        "00000007 36 8517f5f5f5f5",
     ),
     (
         m.HoldUndos(9, SESSION, [[ID, True]]),

@@ -65,8 +65,14 @@ class JobHandlers:
             requester.principal.name or message.by or requester.peer,
         )
         self.propose_job(
-            requester, command, lambda job, index: m.BeginJobReply(rid, index, _redact_job(requester, job)), rid
+            requester, command, lambda job, index: m.BeginJobReply(rid, index, self._present(requester, job)), rid
         )
+
+    def _present(self, requester: Requester, job: Any) -> Any:
+        """Return one job's status for the caller, with the number of second holders of unique keys that it started."""
+        status = _redact_job(requester, job)
+        count = self._replica.machine.second_holders.by_job.get(status["operation"])
+        return status if count is None else {**status, "shared_keys": count}
 
     def propose_job(
         self,
@@ -138,7 +144,7 @@ class JobHandlers:
                 self._replica.chunked_replies.reply(requester, rid, build_page())
                 return
             job = find_visible_job(self._replica.txn, requester, id)
-            requester.send(m.JobsReply(rid, self._replica.applied_index, [_redact_job(requester, job)], None))
+            requester.send(m.JobsReply(rid, self._replica.applied_index, [self._present(requester, job)], None))
 
         def build_page() -> Iterator[None]:
             """Send one page of the bulk operations that the caller's API key may see.

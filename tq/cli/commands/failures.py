@@ -59,6 +59,8 @@ def failures(
     To retry one group, pass the values from its row to tq retry --type TYPE --error CLASS --place FILE:FUNCTION. A task
     that was compensated cannot be retried. Use tq run-again ID to run it, or its parent, as a new task.
 
+    Paused tasks and steps that are being retried have no failed attempt. tq doctor lists those.
+
     Example: tq failures --watch
     """
     env = get_env(context)
@@ -107,6 +109,11 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
             print_message(
                 f"do not retry the {pluralize(compensated, 'compensated task')} in these groups. `tq explain ID` shows "
                 "what to run instead"
+            )
+        if held := sum(group["held_keys"] for group in groups):
+            print_message(
+                f"{pluralize(held, 'task')} would run alongside another with the same unique key if retried. To leave "
+                "such tasks out, pass `--unique-key free` to `tq retry`"
             )
 
 

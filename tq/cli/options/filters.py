@@ -21,7 +21,7 @@ from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.errors import NotFound
-from tq.model.enums import STATE_GROUPS, STATE_NAMES
+from tq.model.enums import KEY_STATUSES, STATE_GROUPS, STATE_NAMES
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
@@ -108,6 +108,15 @@ Payload = Annotated[
     str | None,
     typer.Option("--payload", metavar="TEXT", help="Match tasks whose payload (their arguments) contains this text."),
 ]
+UniqueKey = Annotated[
+    str | None,
+    typer.Option(
+        "--unique-key",
+        metavar="free|held",
+        help="With held, match tasks whose unique key another task holds. With free, match all other tasks.",
+        autocompletion=completion.make_choice_completer(*KEY_STATUSES),
+    ),
+]
 Since = Annotated[
     str | None,
     typer.Option(
@@ -173,6 +182,7 @@ class FilterOptions:
     error: Error = None
     place: Place = None
     payload: Payload = None
+    unique_key: UniqueKey = None
     since: Since = None
     until: Until = None
     ended_since: EndedSince = None
@@ -202,6 +212,7 @@ class FilterOptions:
             "error": self.error,
             "place": self.place,
             "payload": self.payload,
+            "unique_key": self.unique_key,
             **{
                 field: times.parse_past_time(_format_flag(name), getattr(self, name), now)
                 for name, field in TIME_FIELDS.items()

@@ -7,8 +7,9 @@ import attrs
 from tq.model.enums import JOB_OPERATIONS
 from tq.statemachine import command_fields as f
 from tq.statemachine.commands.base import Auditable, AuditRecord, Command, Op
+from tq.statemachine.log_formats import KEY_FILTER_FORMAT
 
-FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
+FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4, 15: KEY_FILTER_FORMAT}
 """The format that introduced each length of an encoded filter."""
 
 

@@ -14,8 +14,10 @@ from __future__ import annotations
 from typing import Final
 
 from tq.model import cbor, cleanup_rows
+from tq.model.enums import State
 from tq.statemachine.durable import references
 from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -43,6 +45,24 @@ def read_slice(txn: ReadTxn, parent: bytes, below: int) -> tuple[list[cleanup_ro
     rows = txn.scan_back(Table.KEYS, prefix, prefix + keys.pack_u64(below), SLICE_RECORDS)
     records = [cleanup_rows.Children(*cbor.loads(raw)) for _key, raw in rows]
     return records, keys.unpack_u64(rows[-1][0].removeprefix(prefix)) if len(rows) == SLICE_RECORDS else 0
+
+
+def mark_handled(txn: Txn, parent: bytes) -> None:
+    """Mark the dead children of a parent that has succeeded, before its index is deleted.
+
+    The mark is the fence of the child's last attempt, so it does not apply to a failure after a manual retry.
+    """
+    for _key, raw in scan(txn, Table.KEYS, keys.awaited_children(parent)):
+        ids, _queues = cbor.loads(raw)
+        for id in ids:
+            header = txn.get(Table.TASKS, id)
+            # A purge deletes the mark only if the task has HAS_CHILDREN, as every retained child does.
+            if header is not None and t.state_of(header) is State.DEAD and t.flags_of(header) & t.HAS_CHILDREN:
+                txn.put(Table.KEYS, keys.handled_child(id), keys.pack_u64(t.unpack(id, header).fence))
+
+
+def is_marked_as_handled(txn: ReadTxn, child: t.Task) -> bool:
+    return txn.get(Table.KEYS, keys.handled_child(child.id)) == keys.pack_u64(child.fence)
 
 
 def delete(txn: Txn, parent: bytes) -> None:

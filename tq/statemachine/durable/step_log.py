@@ -37,7 +37,7 @@ from tq.statemachine.attempts import values
 from tq.statemachine.commands import Remember
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, VALUES_FORMAT
+from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, HANDLED_CHILDREN_FORMAT, VALUES_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -354,6 +354,9 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
     # Count the deletion toward the limit on the work that one log entry may do.
     ctx.read_bytes += header.deletion_cost_bytes
     if header.is_durable:
+        # A running task's history is deleted only when it continues as new.
+        if ctx.state_format >= HANDLED_CHILDREN_FORMAT and task.state in (State.RUNNING, State.COMPLETED):
+            awaited_children.mark_handled(ctx.txn, task.id)
         awaited_children.delete(ctx.txn, task.id)
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:

@@ -27,7 +27,7 @@ def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
     if format_version.load(txn) < CLEANUP_FORMAT:
         return
     for id in sorted(headless):
-        txn.delete_many(Table.KEYS, [keys.cleanup(id), keys.compensated_child(id)])
+        txn.delete_many(Table.KEYS, [keys.cleanup(id), keys.compensated_child(id), keys.handled_child(id)])
         awaited_children.delete(txn, id)
     work = dict(scan(txn, Table.KEYS, keys.GROUP_WORK))
     queued = {id for action, id, *_ in map(cbor.loads, work.values()) if action == group.UNDO}

@@ -32,6 +32,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import cancel_task
+from tq.statemachine.tasks.key_holders import find_other_key_holder
 from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_task, save_response
 from tq.statemachine.tasks.task import Task, unpack
@@ -201,7 +202,7 @@ def step_job(ctx: ApplyContext, command: JobStep) -> object:
         end_reason = _cancel_slice(ctx, job, matcher, command.limit)
     else:
         with tombstones.batched(ctx):
-            end_reason = _retry_or_purge_slice(ctx, job, matcher, command.limit)
+            end_reason = _retry_or_purge_slice(ctx, job_id, job, matcher, command.limit)
     if end_reason is not None:
         return _finish(ctx, job_id, job, end_reason)
     ctx.txn.put(Table.JOBS, job_id, job.encode())
@@ -348,7 +349,7 @@ def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped
     return status
 
 
-def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
+def _retry_or_purge_slice(ctx: ApplyContext, job_id: bytes, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
     """Examine the next ``budget`` finished tasks for a bulk job, and retry or purge those that match its filter.
 
     ``job.verb`` selects the action. The job scans one final state at a time, oldest task first, and continues after
@@ -388,6 +389,8 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             if is_protected(ctx.txn, job.verb, task, ctx.undo_cache):
                 continue
             if job.verb == JOB_RETRY:
+                if find_other_key_holder(ctx.txn, task) is not None:
+                    ctx.second_holders.add(job_id)
                 retry_task(ctx, task, job.delay_ms)
             else:
                 purge_task(ctx, task)

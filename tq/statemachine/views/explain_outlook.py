@@ -7,9 +7,8 @@ from tq.model.enums import Reason, State
 from tq.model.explain_facts import WireFacts
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.stored_text import VisibilityCheck
-from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task
-from tq.store import keys
-from tq.store.tables import Table
+from tq.statemachine.tasks.key_holders import find_other_key_holder
+from tq.statemachine.tasks.task import Task
 from tq.store.txn import ReadTxn
 
 
@@ -31,18 +30,16 @@ def explain_outlook(
     return "".join([f"; {clause}" for clause in clauses])
 
 
+def explain_held_key(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Return a clause if retrying a finished task would give its unique key a second holder, or an empty string."""
+    holder = None if task.state is State.COMPLETED else find_other_key_holder(txn, task)
+    if holder is None:
+        return ""
+    facts["is_key_held"] = True
+    name = f"task {holder.hex()}" if is_visible is None or is_visible(holder) else "another task"
+    return f"; {name} now holds its unique key, so a retry would run alongside that task"
+
+
 def needs_worker_later(task: Task) -> bool:
     """Return whether a task is scheduled or waiting. No worker runs a promise, or a task that is cleaning up."""
     return task.state in (State.SCHEDULED, State.WAITING) and task.reason not in (Reason.UNANSWERED, Reason.CLEANUP)
-
-
-def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:
-    """Return another task that holds the unique key of an unfinished task, or None.
-
-    Keys with ``during="pending"`` are ignored, because an ordinary backoff can give them two holders.
-    """
-    if not task.flags & UNIQUE_RUNNING:
-        return None
-    prefix = keys.unique_prefix(task.unique_hash)
-    holders = [key[keys.UNIQUE_HOLDER_ID] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 2)]
-    return next((id for id in holders if id != task.id), None)

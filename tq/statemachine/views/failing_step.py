@@ -18,13 +18,15 @@ RECORDS_CHECKED_MAX: Final = 1_000
 BYTES_CHECKED_MAX: Final = 4 * limits.MIB
 
 
-def find_failing_step(txn: ReadTxn, task: Task) -> StepRecord | None:
+def find_failing_step(
+    txn: ReadTxn, task: Task, records_max: int = RECORDS_CHECKED_MAX, bytes_max: int = BYTES_CHECKED_MAX
+) -> StepRecord | None:
     """Return the newest record of a failed try whose step has no later record, or None if there is none."""
     count, read_bytes = step_log.count_records(txn, task), 0
     later_keys: set[bytes] = set()
-    for number in reversed(range(max(0, count - RECORDS_CHECKED_MAX), count)):
+    for number in reversed(range(max(0, count - records_max), count)):
         value = txn.get(Table.HISTORY, keys.step_log_row(task.id, number))
-        if value is None or read_bytes > BYTES_CHECKED_MAX:  # A rerun may not have copied its older records yet.
+        if value is None or read_bytes > bytes_max:  # A rerun may not have copied its older records yet.
             break
         read_bytes += len(value)
         row = value[step_log.TIME_BYTES :]

@@ -30,6 +30,8 @@ from tq.statemachine.log_formats import END_ERRORS_FORMAT, FORMAT, GENERATED_FRA
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.key_holders import is_key_held
+from tq.statemachine.views.handled_failures import HandledFailures
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -38,6 +40,7 @@ SCANNED_MAX: Final = 10_000
 TASKS_PER_YIELD: Final = 20
 """The number of tasks read between yields. A cached task counts as CACHED_COST."""
 CACHED_COST: Final = 1 / 25
+KEY_CHECK_COST: Final = 1 / 5
 TASK_COST_BYTES: Final = 64 * limits.KIB
 """Searching this much of a task's earlier attempts counts as reading another task."""
 PAGE_TASKS: Final = 500
@@ -74,7 +77,9 @@ class FailureGroup:
     ``first_ms`` and ``last_ms`` are the end times of attempts, and ``example`` is the latest task. ``steps`` counts the
     failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
     and ``other_message`` is one of their messages. ``is_retry_unsafe`` means that a bulk retry would repeat a
-    compensated child, because the log format is too old to skip it.
+    compensated child, because the log format is too old to skip it. ``held_keys`` counts the tasks that a retry would
+    make a second holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps``
+    that need no operator.
     """
 
     queue: str
@@ -92,6 +97,10 @@ class FailureGroup:
     differing: int = 0
     other_message: str = ""
     is_retry_unsafe: bool = False
+    held_keys: int = 0
+    handled: int = 0
+    handled_steps: dict[int, int] = attrs.field(factory=dict)
+    unique_hashes: set[bytes] = attrs.field(factory=set)
     members: list[Failure] = attrs.field(factory=list)
 
     def add(self, failure: Failure) -> None:
@@ -104,11 +113,17 @@ class FailureGroup:
             self.dead += 1
             self.compensated += failure.is_compensated
             self.is_retry_unsafe |= failure.is_retry_unsafe
+            self.handled += failure.is_handled
+            if failure.unique_hash and not failure.is_compensated:
+                self.held_keys += failure.is_key_held or failure.unique_hash in self.unique_hashes
+                self.unique_hashes.add(failure.unique_hash)
         else:
             self.retrying += 1
         self.members.append(failure)
         bucket = failure.at_ms // STEP_MS
         self.steps[bucket] = self.steps.get(bucket, 0) + 1
+        if failure.is_handled:
+            self.handled_steps[bucket] = self.handled_steps.get(bucket, 0) + 1
         self.first_ms = min(self.first_ms or failure.first_ms, failure.first_ms)
         if failure.at_ms >= self.last_ms:
             self.last_ms, self.example, self.message = failure.at_ms, failure.id, failure.message
@@ -144,6 +159,9 @@ class Failure:
     bytes_searched: int = 0
     message_hash: bytes = b""  # The hash also covers the part that was cut from a long message.
     is_retry_unsafe: bool = False
+    is_handled: bool = False
+    unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
+    is_key_held: bool = False
 
 
 @attrs.define
@@ -158,6 +176,7 @@ class FailureSearch:
     is_complete: bool = True
     next_cache: dict[bytes, Failure | None] = attrs.field(factory=dict)
     _undo_cache: compensated_children.UndoCache = attrs.field(factory=dict)
+    _handled: HandledFailures = attrs.field(factory=HandledFailures)
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
         """Group the dead tasks and the tasks that await a retry by their error, and store the result in ``groups``.
@@ -180,9 +199,12 @@ class FailureSearch:
                 # A cached None means that the task has no failure to report.
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
+                    if failure is not None and failure.unique_hash:
+                        failure = attrs.evolve(failure, is_key_held=is_key_held(txn, failure.unique_hash))
+                        cost += KEY_CHECK_COST
                 else:
                     # A timer's key has the same layout.
-                    failure = _read_failure(txn, key[keys.ENDED_ID], self._undo_cache)
+                    failure = _read_failure(txn, key[keys.ENDED_ID], self._undo_cache, self._handled)
                     cost += 1 + (0 if failure is None else failure.bytes_searched / TASK_COST_BYTES)
                 self.next_cache[key] = failure
                 if failure is not None:
@@ -209,7 +231,9 @@ class FailureSearch:
         group.add(failure)
 
 
-def _read_failure(txn: ReadTxn, id: bytes, undo_cache: compensated_children.UndoCache) -> Failure | None:
+def _read_failure(
+    txn: ReadTxn, id: bytes, undo_cache: compensated_children.UndoCache, handled: HandledFailures
+) -> Failure | None:
     """Return the latest failure of a task that is dead or awaits a retry, or None if it has none."""
     raw = txn.get(Table.TASKS, id)
     if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
@@ -237,6 +261,9 @@ def _read_failure(txn: ReadTxn, id: bytes, undo_cache: compensated_children.Undo
     is_retry_unsafe = is_undone_child and not steps.is_undone and not compensated_children.is_enforced(txn)
     may_change |= is_retry_unsafe or (is_dead and not is_undone_child and compensated_children.has_parent(txn, task))
     may_change |= state_format < GENERATED_FRAMES_FORMAT and place.startswith(_GENERATED_PATHS)
+    is_handled = handled.is_handled(txn, task)
+    may_change |= is_handled and is_dead and compensated_children.has_parent(txn, task)
+    unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
@@ -252,6 +279,9 @@ def _read_failure(txn: ReadTxn, id: bytes, undo_cache: compensated_children.Undo
         bytes_searched=bytes_searched,
         message_hash=message_hash,
         is_retry_unsafe=is_retry_unsafe,
+        is_handled=is_handled,
+        unique_hash=unique_hash,
+        is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
     )
 
 

@@ -5,8 +5,8 @@ A task must satisfy every field that is set. Fields are checked from cheapest to
 attempts), and the spec (tags, payload).
 
 A command uses the log format 1 array ``[state, queue, type, tag, ended_before_ms]`` when that is enough. Otherwise it
-appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms``, then ``place`` and
-``payload`` if needed.
+appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms``, then ``place``,
+``payload`` and ``unique_key`` if needed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import attrs
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model.enums import STATE_GROUPS, State
+from tq.model.enums import KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
 from tq.model.task_spec import parse
 from tq.statemachine import format_version
 from tq.statemachine.attempts import history
@@ -30,6 +30,7 @@ from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
 from tq.statemachine.log_formats import END_ERRORS_FORMAT, REDACTED_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.key_holders import find_other_key_holder
 from tq.statemachine.views.failures import error_location
 from tq.store import keys
 from tq.store.tables import Table
@@ -37,7 +38,7 @@ from tq.store.txn import ReadTxn
 
 _STRING_FIELDS: Final = ("queue", "type", "tag", "id_prefix", "worker", "error", "place", "payload")
 _TIME_FIELDS: Final = ("created_since_ms", "created_before_ms", "ended_since_ms", "ended_before_ms")
-_FIELDS: Final = ("state", *_STRING_FIELDS, *_TIME_FIELDS)
+_FIELDS: Final = ("state", *_STRING_FIELDS, *_TIME_FIELDS, "unique_key")
 
 STATES_BY_NAME: Final = {state.name.lower(): state for state in State}
 _STATE_CONSTRAINT: Final = (
@@ -63,6 +64,7 @@ class Filter:
         error: The class of the last error, with or without its module.
         place: The location of that error, as returned by ``failures.error_location``.
         payload: Text that the payload contains, ignoring ASCII case.
+        unique_key: ``held`` if another task must hold the task's unique key, or ``free`` if none may.
     """
 
     states: tuple[State, ...] | None = None
@@ -78,6 +80,7 @@ class Filter:
     created_before_ms: int | None = None
     ended_since_ms: int | None = None
     ended_before_ms: int | None = None
+    unique_key: str | None = None
 
     @classmethod
     def from_map(cls, fields: dict[str, Any]) -> Filter:
@@ -105,7 +108,8 @@ class Filter:
         if texts["payload"] == "":
             raise InvalidRequest.of("filter.payload", "", "the text to search for must not be empty")
         times = {field: _check_time(field, fields.get(field)) for field in _TIME_FIELDS}
-        return cls(states, **texts, **times)  # type: ignore[arg-type]
+        unique_key = _check_key_status(fields.get("unique_key"))
+        return cls(states, **texts, **times, unique_key=unique_key)  # type: ignore[arg-type]
 
     @classmethod
     def from_command(cls, fields: list[Any]) -> Filter:
@@ -118,10 +122,10 @@ class Filter:
                 "filter", fields, f"must have {' or '.join(map(str, FORMAT_BY_FILTER_LENGTH))} fields"
             )
         state, queue, type_, tag, ended_before, *more = fields
-        states, prefix, worker, error, created_since, created_before, ended_since, location, payload = [
+        states, prefix, worker, error, created_since, created_before, ended_since, location, payload, unique_key = [
             *more,
-            *[None] * 9,
-        ][:9]
+            *[None] * 10,
+        ][:10]
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
@@ -139,6 +143,7 @@ class Filter:
             _check_time("created_before_ms", created_before),
             _check_time("ended_since_ms", ended_since),
             _check_time("ended_before_ms", ended_before),
+            _check_key_status(unique_key),
         )
 
     def to_map(self) -> dict[str, Any]:
@@ -167,6 +172,8 @@ class Filter:
             self.ended_since_ms,
         ]
         original_fields: list[object] = [single_state, self.queue, self.type, self.tag, self.ended_before_ms]
+        if self.unique_key is not None:
+            return [*original_fields, *added_fields, self.place, self.payload, self.unique_key]
         if self.payload is not None:
             return [*original_fields, *added_fields, self.place, self.payload]
         if self.place is not None:
@@ -246,6 +253,7 @@ class Matcher:
         self._error = task_filter.error
         self._error_suffix = f".{task_filter.error}"  # The filter may omit the module of the error's class.
         self._location = task_filter.place
+        self._is_key_held = None if task_filter.unique_key is None else task_filter.unique_key == KEY_HELD
         self._session: bytes | None = None
         self._worker = task_filter.worker
         if task_filter.worker is not None and _ID_TEXT.fullmatch(task_filter.worker):
@@ -287,6 +295,8 @@ class Matcher:
             return False
         if self._prefix is not None and not id.hex().startswith(self._prefix):
             return False
+        if self._is_key_held is not None and self._has_other_key_holder(id, raw) != self._is_key_held:
+            return False
         # Filters on the worker, error, tags or payload must read more of the task. ``_may_match`` first rules out tasks
         # cheaply.
         return not self._needs_more_than_header or (
@@ -304,6 +314,12 @@ class Matcher:
             name = find_name(self._txn, keys.KIND_QUEUE, keys.U32.unpack(number)[0])
             cached = self._visibility_cache[number] = name in self._visible_queues
         return cached
+
+    def _has_other_key_holder(self, id: bytes, raw: bytes) -> bool:
+        if not t.flags_of(raw) & t.UNIQUE_RUNNING:
+            return False
+        self.row_reads += 1
+        return find_other_key_holder(self._txn, t.unpack(id, raw)) is not None
 
     def _may_match(self, raw: bytes) -> bool:
         """Return False if a task's packed header alone shows that it fails the worker or error filter.
@@ -461,6 +477,12 @@ def _check_string(field: str, value: Any) -> str | None:
     if value is not None and value.__class__ is not str:
         raise InvalidRequest.of(f"filter.{field}", value, "must be a string")
     return value
+
+
+def _check_key_status(value: object) -> str | None:
+    if value is not None and value not in KEY_STATUSES:
+        raise InvalidRequest.of("filter.unique_key", value, f"must be {' or '.join(KEY_STATUSES)}")
+    return value if isinstance(value, str) else None
 
 
 def _check_time(field: str, value: Any) -> int | None:

@@ -8,7 +8,7 @@ No index lists tasks by type, because every submission would pay for it. The sca
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, islice, pairwise
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from tq import limits
@@ -22,8 +22,9 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.schedules import crons
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.key_holders import scan_shared_keys
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views.explain_outlook import find_other_key_holder, needs_worker_later
+from tq.statemachine.views.explain_outlook import needs_worker_later
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -119,13 +120,7 @@ def _classify(machine: StateMachine, task: Task, coverage: _Coverage) -> str | N
 
 
 def _check_unique_keys(machine: StateMachine, txn: ReadTxn) -> _Notes:
-    # The holders of one key have adjacent rows.
-    for first, second in pairwise(_scan_keys(txn, Table.KEYS, keys.unique_prefix(b""))):
-        if first[: -limits.ID_BYTES] == second[: -limits.ID_BYTES]:
-            one, other = _read(txn, first[keys.UNIQUE_HOLDER_ID]), _read(txn, second[keys.UNIQUE_HOLDER_ID])
-            if one is not None and other is not None and find_other_key_holder(txn, one):
-                yield _build_note(machine, "shared_key", one, other)
-        yield None
+    return (None if pair is None else _build_note(machine, "shared_key", *pair) for pair in scan_shared_keys(txn))
 
 
 def _build_note(machine: StateMachine, kind: str, *tasks: Task) -> DeclarationNote:

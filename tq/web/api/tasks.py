@@ -28,7 +28,7 @@ from tq.errors import (
     TqError,
     WaitTimeout,
 )
-from tq.model.enums import EVENT_KINDS, STATE_GROUPS, STATE_NAMES
+from tq.model.enums import EVENT_KINDS, KEY_STATUSES, STATE_GROUPS, STATE_NAMES
 from tq.model.task_options import FIELDS, LimitUse
 from tq.model.task_spec import JSON
 from tq.model.views import AttemptError
@@ -267,6 +267,7 @@ FILTER: Final[dict[str, Validator]] = {
     "ended_since": TIMESTAMP,
     "ended_until": TIMESTAMP,
     "older_than": Number(),
+    "unique_key": Choice(*KEY_STATUSES),
 }
 Filter = Annotated[Filters, ParameterGroup(FILTER)]
 RequiredFilter = Annotated[Filters, ParameterGroup(FILTER, is_required=True)]
@@ -407,6 +408,13 @@ class State:
     state: str
 
 
+@attrs.frozen
+class RetryState(State):
+    """A task's state after a retry. If ``has_shared_key`` is true, another unfinished task has the same unique key."""
+
+    has_shared_key: bool
+
+
 @endpoint("POST", "/tasks/{id}/cancel", Permission.SUBMIT, "tq cancel {id}")
 async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000) -> State:
     """Cancel a task.
@@ -419,12 +427,15 @@ async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CAN
 @endpoint("POST", "/tasks/{id}/retry", Permission.OPERATE, "tq retry {id}")
 async def retry_task(
     context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Boolean()] = False
-) -> State:
+) -> RetryState:
     """Retry a dead, cancelled, expired or skipped task.
 
     Tasks that were skipped because of this task are restored too, unless ``alone`` is set.
     """
-    return State(id, await context.client.retry(id, delay=delay, alone=alone))
+    (change,) = await context.client.retry_many([id], delay=delay, alone=alone)
+    if change.error is not None:
+        raise change.error
+    return RetryState(id, str(change.state), change.has_shared_key)
 
 
 @endpoint("DELETE", "/tasks/{id}", Permission.OPERATE, "tq purge {id}")

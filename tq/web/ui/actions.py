@@ -51,6 +51,7 @@ CLI_OPTION_NAMES: Final = {
     "ended_since": "ended-since",
     "ended_until": "older-than",
     "older_than": "older-than",
+    "unique_key": "unique-key",
 }
 """The filters whose CLI option has a different name."""
 PAST_TENSES: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
@@ -246,6 +247,8 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return RESUBMITTED
     if operation == "run_cron":
         return "Submitted the schedule's task."
+    if isinstance(result, tasks.RetryState) and result.has_shared_key:
+        return f"The task is now {result.state}. Another unfinished task has the same unique key, so both will run."
     if isinstance(result, tasks.State):
         return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
     if isinstance(result, ChangedLimit):

@@ -191,6 +191,10 @@ class Renderer:
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
             case "diverged" | "error_pause":
                 return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
+            case "failing_steps":
+                return f"{self.root}/durable?{urlencode({'queue': problem.about})}"
+            case "shared_key":
+                return self.tasks_url(state="live", queue=problem.about, unique_key="held")
             case "schedule_blocked":
                 return f"{self.root}/tasks/{problem.about}"
             case "rejected":

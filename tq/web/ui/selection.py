@@ -123,6 +123,8 @@ def describe_changes(action: SelectionAction, changes: Sequence[Changed]) -> Out
         sentences.append(f"{action.past_participle.capitalize()} {pluralize(changed_count, 'task')}.")
     if stopping_count:
         sentences.append(f"Asked {pluralize(stopping_count, 'running task')} to stop.")
+    if shared_count := sum(change.has_shared_key for change in changes):
+        sentences.append(f"{pluralize(shared_count, 'task')} will run alongside another with the same unique key.")
     if failures:
         sentences.append(f"{pluralize(len(failures), 'task')} could not be {action.past_participle}.")
     return Outcome(" ".join(sentences + failures[:FAILURES_SHOWN]), has_failures=bool(failures))

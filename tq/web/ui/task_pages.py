@@ -18,7 +18,7 @@ from tq.client.models import TaskInfo
 from tq.errors import InvalidRequest, NotFound
 from tq.model import legacy_text
 from tq.model.enums import HOOK_HEADER, PART_RESULT
-from tq.observability.diagnostics import build_group_filter
+from tq.observability.diagnostics import build_group_filter, build_retry_filter
 from tq.web.api import jobs, steps, tasks
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
@@ -143,6 +143,7 @@ async def show_task(page: PageRequest) -> Response:
         stored_values={} if stored is None else stored.values,
         promise_form=promise_form.build_form(task),
         is_undone=facts.get("is_undone", False),
+        is_key_held=facts.get("is_key_held", False),
         failed_undos=facts.get("failed_undos", ()),
         rejected_undos=facts.get("refused_undos", ()),
         alike=same_divergence,
@@ -195,11 +196,11 @@ async def show_job(page: PageRequest) -> Response:
 
 
 async def show_failures(page: PageRequest) -> Response:
-    """Render the failures grouped by error, each with the query string that lists its tasks."""
+    """Render the failures grouped by error, each with the query strings that list and retry its tasks."""
     groups = await page.context.client.failures()
     shown, pagination = paginate(page.request, groups)
-    filters = [urlencode(build_group_filter(group)) for group in shown]
-    return page.render("failures.html", groups=list(zip(shown, filters, strict=True)), pagination=pagination)
+    rows = [(group, urlencode(build_group_filter(group)), urlencode(build_retry_filter(group))) for group in shown]
+    return page.render("failures.html", groups=rows, pagination=pagination)
 
 
 async def search(page: PageRequest) -> Response:

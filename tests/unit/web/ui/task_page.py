@@ -14,7 +14,12 @@ RENDERER = Renderer(RealClock())  # A new renderer would compile the templates a
 
 
 def page(
-    steps: StepTable | None = None, *, is_undone: bool = False, permitted: set[str] | None = None, **more: Any
+    steps: StepTable | None = None,
+    *,
+    is_undone: bool = False,
+    is_key_held: bool = False,
+    permitted: set[str] | None = None,
+    **more: Any,
 ) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
     return RENDERER.render(
@@ -42,4 +47,5 @@ def page(
         awaited_signals=[],
         rejected_undos=[["u2", "refund", "this id is taken <"]],
         is_undone=is_undone,
+        is_key_held=is_key_held,
     )

@@ -52,6 +52,10 @@ def test_compensated_task_has_no_retry_button() -> None:
     assert ">Retry<" not in page(is_undone=True)
 
 
+def test_task_whose_unique_key_is_held_has_no_retry_button() -> None:
+    assert ">Retry<" not in page(is_key_held=True)
+
+
 def test_step_shows_its_compensation_state() -> None:
     """The compensation u2 was rejected, because another task has its ID."""
     steps = [StepInfo(f"u{n}", "step", "charge", 1.0, 2.0, "completed", undo=f"u{n}") for n in range(1, 6)]

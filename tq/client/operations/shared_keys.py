@@ -1,0 +1,16 @@
+"""Warns the caller of a retry that has given a unique key a second holder."""
+
+from __future__ import annotations
+
+from tq.util.quantities import pluralize
+from tq.util.submission_log import get_submission_logger
+
+
+def warn_shared_keys(count: int, example: str = "") -> None:
+    """Log that ``count`` retried tasks now share their key. ``example`` is the ID of one of them, if it is known."""
+    get_submission_logger("tq.client").warning(
+        "tq: retried %s whose unique key another unfinished task holds. Both tasks now run, and a signal to the key "
+        "reaches only one. If that is not intended, cancel one of them. `%s` shows them.",
+        pluralize(count, "task"),
+        f"tq explain {example}" if count == 1 and example else "tq list --state live --unique-key held",
+    )

@@ -1,0 +1,71 @@
+"""Finds other holders of a task's unique key. A manual retry does not check the key, so it can add a second one.
+
+Keys with ``during="pending"`` are ignored, because an ordinary backoff can give them two holders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, pairwise
+from typing import Final
+
+from tq import limits
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, unpack
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+SCANNED_KEYS_MAX: Final = 50_000
+COUNTED_JOBS_MAX: Final = 100
+
+
+def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:
+    """Return another task that holds the unique key of a task, which may have finished, or None."""
+    if not task.flags & UNIQUE_RUNNING:
+        return None
+    prefix = keys.unique_prefix(task.unique_hash)
+    holders = [key[keys.UNIQUE_HOLDER_ID] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 2)]
+    return next((id for id in holders if id != task.id), None)
+
+
+def is_key_held(txn: ReadTxn, unique_hash: bytes) -> bool:
+    prefix = keys.unique_prefix(unique_hash)
+    return bool(txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1))
+
+
+def select_shared(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
+    """Return the IDs of the tasks whose unique key another task holds."""
+    return [id for id in ids if (task := _read(txn, id)) is not None and find_other_key_holder(txn, task)]
+
+
+def scan_shared_keys(txn: ReadTxn) -> Iterator[tuple[Task, Task] | None]:
+    """Yield each pair of unfinished tasks with the same key, and None for each other key that is examined."""
+    rows = islice(scan(txn, Table.KEYS, keys.unique_prefix(b"")), SCANNED_KEYS_MAX)
+    for (first, _), (second, _) in pairwise(rows):  # The holders of one key have adjacent rows.
+        if first[: -limits.ID_BYTES] == second[: -limits.ID_BYTES]:
+            one, other = _read(txn, first[keys.UNIQUE_HOLDER_ID]), _read(txn, second[keys.UNIQUE_HOLDER_ID])
+            if one is not None and other is not None and find_other_key_holder(txn, one):
+                yield one, other
+                continue
+        yield None
+
+
+class SecondHolders:
+    """How many second holders each recent bulk retry has started, for the warning to its caller.
+
+    The counts are kept in memory, so that they need no log format. No command may depend on them.
+    """
+
+    def __init__(self) -> None:
+        self.by_job: dict[bytes, int] = {}
+
+    def add(self, job_id: bytes) -> None:
+        self.by_job[job_id] = self.by_job.get(job_id, 0) + 1
+        if len(self.by_job) > COUNTED_JOBS_MAX:
+            del self.by_job[next(iter(self.by_job))]
+
+
+def _read(txn: ReadTxn, id: bytes) -> Task | None:
+    raw = txn.get(Table.TASKS, id)
+    return None if raw is None else unpack(id, raw)
