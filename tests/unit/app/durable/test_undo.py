@@ -7,7 +7,22 @@ from typing import Any
 
 import pytest
 
-from tq import App, Fatal, Finished, InvalidRequest, InvalidState, Retry, current, group, limits, resource, sleep, step
+from tq import (
+    App,
+    BrokerUnavailable,
+    Client,
+    Fatal,
+    Finished,
+    InvalidRequest,
+    InvalidState,
+    Retry,
+    current,
+    group,
+    limits,
+    resource,
+    sleep,
+    step,
+)
 from tq.testing import MemoryBroker, memory_broker
 
 app = App()
@@ -348,6 +363,7 @@ def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded,
     @app.on_finished(trip, queue="hooks", name="notify")
     def notify(task: Finished[None]) -> None:
         statuses.append(trip.handle(task.id).explain().facts.get("cleanup"))
+        statuses.append(task.cleanup)
 
     with memory_broker() as broker:
         key = broker.client.create_key("worker", role="worker").key
@@ -355,6 +371,32 @@ def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded,
             broker.worker(app, api_key=key)
             trip.submit()
             broker.advance(10)
+    assert statuses == [status, status]
+
+
+@pytest.mark.parametrize(
+    ("waits", "fails", "status"), [(True, True, "unknown"), (True, False, None), (False, True, None)]
+)
+def test_hook_runs_although_the_cleanup_status_cannot_be_read(waits, fails, status, monkeypatch):
+    app, statuses = App(), []
+
+    @app.durable_task(name="trip", wait_for_cleanup=waits)
+    def trip() -> None:
+        if fails:
+            raise Fatal("no hotel")
+
+    @app.on_finished(trip, queue="default", name="notify")
+    def notify(task: Finished[None]) -> None:
+        statuses.append(task.cleanup)
+
+    def explain(*_args, **_options):
+        raise BrokerUnavailable("there is no leader")
+
+    monkeypatch.setattr(Client, "explain", explain)
+    with memory_broker() as broker:
+        broker.run(app)
+        trip.submit()
+        broker.advance(10)
     assert statuses == [status]
 
 
