@@ -81,8 +81,8 @@ class DeclaredOptions:
         omitted = [option for option in self._fixed if option not in explicit and not _has(spec, option, numbers)]
         changes: dict[str, Any] = {name: getattr(self.spec, name) for option in omitted for name in PUBLISHED[option]}
         for name in ("expires_in_ms", "deadline_ms"):
-            if 0 < (changes.get(name) or 0) <= wait_ms:
-                changes[name] = min(changes[name] + wait_ms, limits.DURATION_MS_MAX)
+            if changes.get(name):
+                changes[name] = outlast_wait(changes[name], wait_ms)
         for option in WORKER_KEYS:  # A submitted key without a concurrency or rate gets the declared one.
             key, value = getattr(spec, option) or (None, None)
             if key and not value and option not in explicit and (pair := self.with_value(option, key)) != (key, value):
@@ -105,6 +105,11 @@ def explicit_options(spec: Spec) -> set[str]:
 
 def split_names(header: str) -> set[str]:
     return {name.strip() for name in header.split(",")} - {""}
+
+
+def outlast_wait(limit_ms: int, wait_ms: int) -> int:
+    """Return a default time limit, extended by a task's delay if the task could otherwise never start."""
+    return min(limit_ms + wait_ms, limits.DURATION_MS_MAX) if limit_ms <= wait_ms else limit_ms
 
 
 def without_explicit(spec: Spec) -> Spec:

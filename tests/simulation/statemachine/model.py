@@ -151,6 +151,7 @@ class Task:
     rejected_undos: set[int] = field(default_factory=set)  # Steps whose compensation was rejected
     undo_at: int | None = None
     held_until: int = 0  # Compensation must not start earlier
+    postponed_until: int = 0  # This compensation of a child must not start earlier
     is_undone: bool = False
     successor: bytes | None = None  # The rerun that took over its steps
     started: int = 0
@@ -653,6 +654,11 @@ class Model:
         }
         if "retry" in defaults:
             defaults["retry"] = Retry(*defaults["retry"])
+        if "expires_in_ms" in defaults:
+            due = self.time + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
+            wait = (due if spec.debounce is None else self.key_limits.due(spec)) - self.time
+            if wait >= defaults["expires_in_ms"]:
+                defaults["expires_in_ms"] = min(defaults["expires_in_ms"] + wait, limits.DURATION_MS_MAX)
         return spec._replace(**defaults)
 
     def _begin(self, task: Task, due: int) -> None:

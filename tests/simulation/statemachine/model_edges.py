@@ -135,7 +135,10 @@ class Edges:
         due = model.time + (rules.delay_ms if delay is None else delay)
         if delay is None and rules.not_before_ms:
             due = rules.not_before_ms
-        if due > model.time:
+        if delay is None and task.postponed_until > model.time:
+            model.to_scheduled(task, max(due, model.time))
+            model.undos.apply_postponement(task)
+        elif due > model.time:
             model.to_scheduled(task, due)
         else:
             model.to_pending(task)

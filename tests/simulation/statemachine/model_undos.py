@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tq import limits
 from tq.errors import InvalidState, TqError
-from tq.model.enums import FINAL_STATES, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, STEP_HEADER, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
 
@@ -40,12 +40,30 @@ class Undos:
             self.start(task)
 
     def hold(self, task: Task) -> None:
+        if task.reason == "cleanup" and task.is_undone:
+            task.held_until = self.model.time + self.model.cluster_settings.lease_ms
+            if (current := self.last(task)) is not None:
+                self._postpone(self.model.tasks[current], task.held_until)
+            return
         while task.successor in self.model.tasks:
             task = self.model.tasks[task.successor]
         if task.undos and not task.is_undone:
             task.held_until = self.model.time + self.model.cluster_settings.lease_ms
             if task.undo_at is not None:
                 task.undo_at = max(task.undo_at, task.held_until)
+
+    def _postpone(self, compensation: Task, until: int) -> None:
+        step_id = dict(compensation.spec.headers).get(STEP_HEADER, "").replace("-", "")
+        if not compensation.fence and step_id in [id.hex() for id, _on in compensation.spec.depends_on]:
+            compensation.postponed_until = until
+            self.apply_postponement(compensation)
+
+    def apply_postponement(self, task: Task) -> None:
+        """Move a scheduled compensation to the end of its hold, together with its time limits."""
+        if task.state is State.SCHEDULED and (added := task.postponed_until - task.due) > 0:
+            task.due += added
+            task.expires = task.expires and task.expires + added
+            task.deadline = task.deadline and task.deadline + added
 
     def start(self, task: Task) -> None:
         task.undo_at, task.is_undone = None, True
@@ -71,6 +89,7 @@ class Undos:
             command = c.Submit([encode(self.spec(undo, id, before))])
             outcome, _, existing_id, _ = model.submit(command, fills=False, may_overfill=is_cleanup)[0]
             if is_cleanup and outcome == SubmitOutcome.CREATED:
+                self._postpone(model.tasks[existing_id], task.held_until)
                 model.cleanups.on_compensation(task, model.tasks[existing_id])
             if outcome == SubmitOutcome.QUEUE_FULL:
                 assert task.ended is not None

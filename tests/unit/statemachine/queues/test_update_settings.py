@@ -19,6 +19,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import QUEUE_EXPIRY_FORMAT
 from tq.statemachine.results import NO_TASK, NO_TYPE
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
@@ -386,3 +387,21 @@ def test_settings_are_part_of_the_state() -> None:
     assert d.txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number)) is not None
     assert d.digest() != digest
     assert StateMachine(d.txn)._queue_settings.get(number).max_length == 5
+
+
+@pytest.mark.parametrize("option", ["delay_ms", "not_before_ms"])
+@pytest.mark.parametrize(
+    ("format_", "wait_ms", "own_ms", "expected_ms"),
+    [
+        (QUEUE_EXPIRY_FORMAT, 7000, None, 12_000),
+        (QUEUE_EXPIRY_FORMAT, 5000, None, 10_000),
+        (QUEUE_EXPIRY_FORMAT, 3000, None, 5000),
+        (QUEUE_EXPIRY_FORMAT, 7000, 6000, 6000),
+        (QUEUE_EXPIRY_FORMAT - 1, 7000, None, 5000),
+    ],
+)
+def test_default_expiry_outlasts_the_submitted_delay(option, format_, wait_ms, own_ms, expected_ms):
+    d = Driver(Settings(), format_)
+    set_queue(d, expires_in_ms=5000)
+    d.submit(1, queue="mail", expires_in_ms=own_ms, **{option: wait_ms + d.now_ms * (option == "not_before_ms")})
+    assert d.view(1)["expires_ms"] - d.view(1)["created_ms"] == expected_ms
