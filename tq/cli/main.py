@@ -78,6 +78,12 @@ TYPOGRAPHIC_DASHES = ("–", "—", "−")
 """The characters that word processors substitute for hyphens."""
 
 
+def _has_celery_app_option(arguments: list[str]) -> bool:
+    """Return whether the arguments specify the app as Celery does, before the command or after one that loads it."""
+    candidates = arguments if arguments[:1] in (["worker"], ["dev"], ["replay"]) else arguments[:1]
+    return any(text.startswith("-A") or text.partition("=")[0] == "--app" for text in candidates)
+
+
 def main(command: str = "", **defaults: str) -> None:
     """Run the command in ``sys.argv``, and report typographic dashes and output errors without a traceback.
 
@@ -102,6 +108,8 @@ def main(command: str = "", **defaults: str) -> None:
                 f"{argument!r} starts with a typographic dash instead of a hyphen. Retype it as "
                 f"{'--' if len(name) > 1 else '-'}{name}"
             )
+        if end.code == EXIT_USAGE and _has_celery_app_option(arguments):
+            print_message("tq has no -A or --app option here. Pass the module as an argument: `tq worker MODULE[:APP]`")
         raise
     except KeyboardInterrupt:  # During shell completion, or before the command started.
         raise SystemExit(EXIT_INTERRUPTED) from None

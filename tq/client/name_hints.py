@@ -69,6 +69,10 @@ RETRY_HINTS: Final = {
     "retries": "`max_attempts=N`, where N includes the first attempt",
 }
 
+APP_HINTS: Final = {
+    "autodiscover_tasks": '`App(include=["shop.tasks", ...])` with the full name of each module',
+}
+
 TASK_HINTS: Final = {
     "delay": "`task.submit(...)`",
     "enqueue": "`task.submit(...)`",
@@ -163,4 +167,20 @@ class AttributeHints:
             # Setting `name` without `obj` keeps Python from appending a misleading "Did you mean".
             raise AttributeError(
                 f"{type(self).__name__!r} object has no attribute {name!r}. In tq, use {hint}.", name=name
+            )
+
+
+class PipeHint:
+    """A base class of tasks and workflows that explains how to chain them when a program writes ``a | b``."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # Type checkers must keep rejecting the operator.
+
+        def __or__(self, other: object) -> Any:
+            if not isinstance(other, PipeHint):
+                return NotImplemented  # Another library's object may accept a task as its left operand.
+            raise TypeError(
+                "tasks cannot be chained with `|`. In tq, use `first.task(...).then(second)`, or "
+                "`.then(second.task(...))` for a call that does not receive the previous result."
             )

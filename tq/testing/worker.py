@@ -37,7 +37,7 @@ from tq.worker.attempts.tracker import PAUSED_EVENT
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.driver import APP_WARNING_EVENTS
-from tq.worker.handlers import Handlers
+from tq.worker.handlers import Handlers, find_handlers
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.outer_decorators import warn_about_outer_decorators
 from tq.worker.resources import create_resources, plan_resources
@@ -504,9 +504,12 @@ class Worker:
 
 def unpack_app(app: Any) -> tuple[Handlers, list[Any], dict[str, Callable[..., Any]]]:
     """Return the handlers, middleware and resource factories of an ``App`` or ``Handlers``. Raises ``ConfigError``."""
-    handlers = app if isinstance(app, Handlers) else getattr(app, "handlers", None)
+    handlers = find_handlers(app)
     if not isinstance(handlers, Handlers):
         raise ConfigError(f"expected a `tq.App` or `tq.worker.handlers.Handlers` instance, got {app!r}")
     if not len(handlers):
-        raise ConfigError(f"{app!r} has no tasks yet. Import the modules that define them before you start a worker.")
+        raise ConfigError(
+            f"{app!r} has no tasks yet. Import the modules that define them before you start a worker, or list them "
+            "in `App(include=[...])`."
+        )
     return handlers, list(getattr(app, "worker_middleware", ())), dict(getattr(app, "resources", {}))

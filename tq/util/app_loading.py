@@ -1,4 +1,4 @@
-"""Lets a client or an app detect how a worker or a command is loading it, without importing the worker."""
+"""The parts of loading an app that clients and apps share with the worker, which they must not import."""
 
 from __future__ import annotations
 
@@ -10,3 +10,8 @@ IS_RELOADING_VARIABLE: Final = "TQ_WORKER_IS_RELOADING"
 """The environment variable that is set in a reloading worker and in its child processes."""
 IS_DEV_VARIABLE: Final = "TQ_WORKER_IS_DEV"
 """The environment variable that is set in the worker that ``tq dev`` starts."""
+
+
+def is_module_missing(name: str, error: ModuleNotFoundError) -> bool:
+    """Return whether importing ``name`` failed because it does not exist, and not because of one of its imports."""
+    return error.name is not None and f"{name}.".startswith(f"{error.name}.")

@@ -351,3 +351,13 @@ def test_typographic_dash_is_identified() -> None:
     assert "'—type' starts with a typographic dash" in done.stderr
     assert done.stderr.endswith(" --type\n")
     assert "typographic" not in program("submit", "--typ", "echo").stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "has_advice"),
+    [("-A shop worker", True), ("worker -Ashop", True), ("worker --app=shop", True), ("submit --app shop -?", False)],
+)
+def test_celery_app_option_gets_advice(command: str, has_advice: bool) -> None:
+    result = program(*command.split())
+    assert result.returncode == 2
+    assert ("`tq worker MODULE[:APP]`" in result.stderr) == has_advice

@@ -40,7 +40,7 @@ from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, Group
 from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
-from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints
+from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints, PipeHint
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest, RemoteError
 from tq.util.seconds import Seconds
@@ -80,7 +80,7 @@ class _Promise(Protocol):
     def question(self, key: str | None) -> NodeTask: ...
 
 
-class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
+class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
     """One or more task calls that have not been submitted yet.
 
     Create a workflow with ``task.task(...)``, extend it with ``then``, and start it with ``submit``. Awaiting a

@@ -1,0 +1,124 @@
+"""``App(include=...)``, and the errors for other task queues' ways to lay out a project."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tq import App, InvalidRequest, group
+from tq.errors import ConfigError
+from tq.testing import inline, memory_broker
+from tq.worker.lifecycle.import_errors import load_or_explain
+
+JOBS = """
+from tq import App
+app = App(edition=2027, include={include!r})
+def create_app(): ...
+"""
+REPORTS = """
+from included.jobs import app
+runs = []
+
+@app.cron("@hourly")
+@app.task(queue="reports")
+def report() -> None:
+    runs.append(1)
+"""
+Project = Callable[..., Any]
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    """A function that writes the package ``included`` and returns its app."""
+
+    def write(include: str = "included.reports", reports: str = REPORTS) -> Any:
+        (tmp_path / "included").mkdir()
+        for name, text in {"__init__": "", "jobs": JOBS.format(include=[include]), "reports": reports}.items():
+            (tmp_path / "included" / f"{name}.py").write_text(text)
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.syspath_prepend(tmp_path)
+        return importlib.import_module("included.jobs").app
+
+    yield write
+    for name in [name for name in sys.modules if name.partition(".")[0] == "included"]:
+        del sys.modules[name]
+
+
+def test_creating_the_app_imports_nothing(project: Project) -> None:
+    assert not project().tasks
+
+
+def test_worker_loads_the_included_tasks(project: Project) -> None:
+    project()
+    assert load_or_explain("included.jobs").handlers.types == ["included.reports.report"]
+
+
+def test_worker_may_be_given_an_included_module(project: Project) -> None:
+    project()
+    assert load_or_explain("included.reports").app.queues == ["reports"]
+
+
+def test_test_brokers_run_the_included_schedules(project: Project) -> None:
+    with inline(project()) as broker:
+        broker.advance(3_700)
+    assert sys.modules["included.reports"].runs == [1]
+
+
+def start_test_worker(app: App) -> None:
+    with memory_broker() as broker:
+        broker.run(app)
+
+
+@pytest.mark.parametrize("name", ["included.reprots", "missing.reports", "included.reports.py"])
+@pytest.mark.parametrize("start", [start_test_worker, lambda _app: load_or_explain("included.jobs")])
+def test_wrong_name_fails_at_startup(project: Project, name: str, start: Callable[[App], object]) -> None:
+    with pytest.raises(ConfigError, match=f"{name!r}.*include"):
+        start(project(name))
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [("import absent_library", ModuleNotFoundError), ("None.missing", AttributeError)]
+)
+def test_error_of_an_included_module_is_reported(project: Project, code: str, error: type[Exception]) -> None:
+    app = project(reports=code)
+    with pytest.raises(error):
+        start_test_worker(app)
+    with pytest.raises(ConfigError, match=rf'last\):\n  File ".*reports.py(?s:.*){error.__name__}'):
+        load_or_explain("included.jobs")
+
+
+@pytest.mark.parametrize("include", ["shop.tasks", None, [""], [".tasks"], ["shop/tasks.py"], [sys]])
+def test_invalid_include_is_rejected(include: Any) -> None:
+    with pytest.raises(InvalidRequest, match="include"):
+        App(include=include)
+
+
+@pytest.mark.parametrize("name", ["create_app", "create_app()", "create_app('production')"])
+def test_factory_gets_advice(project: Project, name: str) -> None:
+    project()
+    with pytest.raises(ConfigError, match=r"factories.*`included.jobs:app`"):
+        load_or_explain(f"included.jobs:{name}")
+
+
+def test_autodiscovery_gets_advice() -> None:
+    with pytest.raises(AttributeError, match="include="):
+        App().autodiscover_tasks()  # type: ignore[attr-defined]
+
+
+def test_pipe_gets_advice_unless_the_other_operand_accepts_it() -> None:
+    class Pipeline:
+        def __ror__(self, first: object) -> object:
+            return first
+
+    task: Any = App().task(name="double")(lambda number: 2 * number)
+    operands = [task, task.options(priority=1), task.task(1), group([task.task(1)])]
+    for left in operands:
+        assert left | Pipeline() is left
+        for right in operands:
+            with pytest.raises(TypeError, match=r"\.then\("):
+                left | right
