@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
+import attrs
+
 
 class OutboxReading(NamedTuple):
     """The number of rows that wait to be sent, the age of the oldest, and the number of rejected rows."""
@@ -14,12 +16,27 @@ class OutboxReading(NamedTuple):
     rejected: int
 
 
+@attrs.define(eq=False)
+class OutboxCheck:
+    """A request to empty the outbox, which the relay's thread updates.
+
+    Attributes:
+        rows_left: None until the relay has sent all that it can. Then it is the number of rows that it had to skip.
+        is_failing: Whether the relay's last attempt failed.
+    """
+
+    rows_left: int | None = None
+    is_failing: bool = False
+
+
 class OutboxRelay(Protocol):
     """A relay with its own thread and connections, whose failures never affect the worker's tasks."""
 
     reading: OutboxReading | None
 
     def start(self) -> object: ...
+
+    def check_emptied(self) -> OutboxCheck: ...
 
     def close(self) -> None: ...
 

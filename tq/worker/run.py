@@ -35,11 +35,12 @@ from tq.worker.lifecycle.roster import Roster
 from tq.worker.lifecycle.signals import ExitTimer
 from tq.worker.log import configure_logging, warn_missing_capability
 from tq.worker.logger import get_log, pinned_logger
-from tq.worker.outbox_relay import RelayFactory
+from tq.worker.outbox_relay import OutboxRelay, RelayFactory
 from tq.worker.process_state.fatal_signals import print_stack_on_crash
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.image_volume import warn_about_code_in_volume
 from tq.worker.process_state.usage import child_pids, versions
+from tq.worker.session.burst import Burst
 from tq.worker.settings import WorkerSettings
 from tq.worker.worker import CLOSE_TIMEOUT_S, STOP_TIMEOUT_S, Worker
 
@@ -66,6 +67,7 @@ class WorkerOptions:
         blocked_ms_max: Restart when an event loop has been blocked for this long. 0 disables that.
         allows_replacement: Whether a second process may load the app while tasks delay a restart.
         open_relay: Creates the outbox relay, if the worker may have one.
+        is_burst: Whether to exit when no work is ready.
     """
 
     module: str
@@ -86,6 +88,7 @@ class WorkerOptions:
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT
     allows_replacement: bool = True
     open_relay: RelayFactory | None = attrs.field(default=None, repr=False)
+    is_burst: bool = False
 
     @property
     def overrides(self) -> ConnectionOverrides:
@@ -105,6 +108,8 @@ def main(options: WorkerOptions) -> int:
         raise ConfigError(f"invalid --log-format {options.log_format!r}. Use text or json.")
     if options.queues == []:
         raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
+    if options.is_burst and options.should_reload:
+        raise ConfigError("--burst exits when no work is ready, but --reload waits for code changes. Pass only one.")
     become_init_if_needed()
     print_stack_on_crash()
     configure_logging(options.log_level, options.log_format, _duplicate_stderr())
@@ -249,25 +254,29 @@ def run_once(
     # The objects loaded so far live as long as the process, so the garbage collector can skip them.
     _freeze_garbage()
     # Trio normally runs ready tasks in random order, but durable tasks need the same order when they are replayed.
-    with _run_relay(options, loaded, metrics), fifo_scheduling(), blame_green_patches():
+    with _run_relay(options, loaded, metrics) as relay, fifo_scheduling(), blame_green_patches():
+        if options.is_burst:
+            worker.burst = Burst(None if relay is None else relay.check_emptied, lambda: process.roster.is_alone)
         return trio.run(worker.serve)
 
 
 @contextmanager
-def _run_relay(options: WorkerOptions, loaded: LoadedApp, metrics: MetricsServer | None) -> Iterator[None]:
+def _run_relay(
+    options: WorkerOptions, loaded: LoadedApp, metrics: MetricsServer | None
+) -> Iterator[OutboxRelay | None]:
     """Run the outbox relay, if any, until the worker has drained, because its last tasks may write to the outbox.
 
     Enter this after the app is open, because a Celery app forks then, which is unsafe with threads.
     """
     relay = options.open_relay and options.open_relay(loaded.app, _connection_arguments(options, loaded.app))
     if relay is None:
-        yield
+        yield None
         return
     if metrics is not None:
         metrics.relay = relay
     relay.start()
     try:
-        yield
+        yield relay
     finally:
         relay.close()
 

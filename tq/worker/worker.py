@@ -65,6 +65,7 @@ from tq.worker.process_state.restore import WorkerProcessState
 from tq.worker.process_state.thread_contexts import isolate_new_threads
 from tq.worker.process_state.usage import UsageReporter, rss_bytes
 from tq.worker.session.backlog import has_ready_tasks
+from tq.worker.session.burst import Burst
 from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, request_without_loop
 from tq.worker.session.registration import validate_settings
 from tq.worker.settings import WorkerSettings
@@ -114,6 +115,7 @@ class Worker:
         self._settings = attrs.evolve(
             validate_settings(settings, loaded.handlers.types), has_multiple_brokers=len(access.addresses) > 1
         )
+        self.burst: Burst | None = None  # Set it before `serve` to stop when no work is ready.
         self._loaded = loaded
         self._module = module
         # The brokers' addresses and the options for connecting to them.
@@ -462,6 +464,7 @@ class Worker:
         clock, random, call_soon = self._clock, self._random, self._call_soon
         handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
+        core.burst = self.burst
         core.on_heartbeats_unavailable()  # The heartbeats have their own connection, which the broker may reject.
         self._watchdog.is_serving = True
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)

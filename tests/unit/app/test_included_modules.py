@@ -116,7 +116,7 @@ def test_pipe_gets_advice_unless_the_other_operand_accepts_it() -> None:
             return first
 
     task: Any = App().task(name="double")(lambda number: 2 * number)
-    operands = [task, task.options(priority=1), task.task(1), group([task.task(1)])]
+    operands: list[Any] = [task, task.options(priority=1), task.task(1), group([task.task(1)])]
     for left in operands:
         assert left | Pipeline() is left
         for right in operands:

@@ -528,6 +528,14 @@ CASES: list[tuple[Message, str]] = [
         "00000007 36 8517f5f5f5f5",
     ),
     (
+        m.CheckIdle(9, SESSION),
+        "00000014 56 820950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
+    ),
+    (
+        m.CheckIdleReply(9, True, 1, 2, 3, 4),
+        "00000008 d6 8609f501020304",
+    ),
+    (
         m.HoldUndos(9, SESSION, [[ID, True]]),
         "00000028 52 830950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0ff5",
     ),

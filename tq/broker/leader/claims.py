@@ -322,6 +322,14 @@ class ClaimManager:
         """Return whether a session has a claim that is parked or proposed."""
         return session in self._parked or session in self._proposed
 
+    def find_starved(self, session: bytes) -> ParkedClaim | None:
+        """Return the session's parked claim if no task is ready for it, and no other claim may still be granted."""
+        request = self._parked.get(session)
+        # A claim with an exhausted sequence number is parked without queues.
+        if request is None or not request.queues or session in self._proposed:
+            return None
+        return None if self._applier.machine.has_ready(request.queues, request.types, request.features) else request
+
     def __len__(self) -> int:
         """Return the number of claims that are waiting for a task."""
         return len(self._parked)

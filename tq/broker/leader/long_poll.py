@@ -57,6 +57,12 @@ class ParkedClaim:
     is_abandoned: bool = False
     deadline: Deadline | None = None
 
+    def serves(self, lane_name: str) -> bool:
+        """Return whether the claim takes the tasks of this lane, alone or in batches."""
+        type_, feature_bits = parse_name(lane_name)
+        is_known = type_ in self.types or type_ in self.batches
+        return is_known and self.features.issuperset(required_features(feature_bits))
+
 
 WaitList = OrderedDict[ParkedClaim, None]
 

@@ -97,6 +97,12 @@ def run(
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart the worker when your code changes. Intended for development.")
     ] = False,
+    burst: Annotated[
+        bool,
+        typer.Option(
+            "--burst", help="Exit when no work is ready, without waiting for delayed tasks. For scheduled jobs and CI."
+        ),
+    ] = False,
     celery: Annotated[
         bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
     ] = False,
@@ -165,6 +171,7 @@ def run(
         metrics_address=metrics or None,
         blocked_ms_max=math.ceil((times.parse_duration("--max-blocked", max_blocked) or 0) * 1000),
         open_relay=_prepare_relay(outbox),
+        is_burst=burst,
     )
     raise typer.Exit(main(options))
 

@@ -19,7 +19,7 @@ from tq.contrib.outbox.tables import open_named_database
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.limits import BATCH_TASKS_MAX
 from tq.util.app_loading import IS_DEV_VARIABLE
-from tq.worker.outbox_relay import OutboxReading
+from tq.worker.outbox_relay import OutboxCheck, OutboxReading
 
 LEAVE_MS: Final = 10_000
 """How long a row is left to other relays before it is tried again, because a key's permissions can change."""
@@ -70,13 +70,45 @@ class WorkerRelay(Relay):
         self._next_reading_ms = 0
         self._leaves_rows_until_ms = 0
         self._is_key_restricted: bool | None = None  # Fetched at most once per batch.
+        self._check: OutboxCheck | None = None
+        self._retried_for: object = None  # The check and the last delivery, when skipped queues were last retried.
+
+    def check_emptied(self) -> OutboxCheck:
+        """Start sending all rows that are committed by now, and return the object that reports the outcome."""
+        check = self._check = OutboxCheck()
+        self.wake()
+        return check
 
     def close(self) -> None:
         """Stop the relay and its client. Rows that were not sent stay for the next relay."""
         if self._stop_and_wait(STOP_S):
             self._client.close()
 
+    def _tick(self, *, needs_tables: bool) -> float:
+        pause_s = super()._tick(needs_tables=needs_tables)
+        if (check := self._check) is not None:
+            check.is_failing = self._is_failing
+        return pause_s
+
     def _observe(self) -> None:
+        self._update_check()
+        self._measure()
+
+    def _update_check(self) -> None:
+        check = self._check
+        if check is None or check.rows_left is not None:
+            return
+        # The worker may have made room in a full queue, and the last delivery may be what skipped rows depend on.
+        if self._retried_for != (check, self._last_sent_ms):
+            self._retried_for = check, self._last_sent_ms
+            self._skipped_queues = {}
+        query = f"SELECT 1 FROM tq_outbox WHERE {self._build_sendable_condition()} LIMIT 1"
+        with self._database.read_only():
+            # A row is deleted only after the brokers have accepted it, also if another relay sends it.
+            if not self._database.run(query, *self._list_skipped_values()):
+                check.rows_left = measure_backlog(self._database).count
+
+    def _measure(self) -> None:
         started_ms = self._clock.monotonic_ms()
         if started_ms < self._next_reading_ms:
             return

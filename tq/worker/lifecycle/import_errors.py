@@ -9,11 +9,10 @@ import traceback
 from types import TracebackType
 from typing import Final
 
-import tq
 from tq.errors import ConfigError, TqError
 from tq.worker import handlers
 
-LOADER_PATHS: Final = (os.path.join(os.path.dirname(tq.__file__), ""), importlib.__file__, "<frozen importlib")
+LOADER_PATHS: Final = (handlers.__file__.rpartition("worker")[0], importlib.__file__, "<frozen importlib")
 """Path prefixes of the files whose frames precede those of the imported module."""
 
 

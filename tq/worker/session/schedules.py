@@ -42,6 +42,11 @@ class ScheduleDeclarer:
         """Forget the ID of the request that was in flight, so that it is sent again after reconnecting."""
         self._rid = None  # That is safe, because the request is idempotent.
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the broker has yet to accept or reject the schedules."""
+        return self._due_ms is not None and not self._is_unsupported_logged
+
     def wake_ms(self) -> int | None:
         """Return when the request is due, or None if it is in flight or not needed."""
         return self._due_ms if self._rid is None else None

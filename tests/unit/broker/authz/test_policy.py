@@ -91,6 +91,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Heartbeat: [(THEIR_SESSION, [])],
     m.Progress: [(SESSION, [[HIDDEN, 1, 0.5, None, None]])],
     m.HoldUndos: [(SESSION, [[HIDDEN, True]]), (THEIR_SESSION, [])],
+    m.CheckIdle: [(THEIR_SESSION,)],
     m.Checkpoint: [(SESSION, [[HIDDEN, 1, 1, b"data"]])],
     m.Remember: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
     m.ListDurable: [(), (None, "salaries", None, 1, None, True), ("paused",)],

@@ -31,6 +31,7 @@ REQUESTS = {
     m.TaskResult: (SESSION, [[task_id(1), 1, 2, None]]),
     m.Heartbeat: (SESSION, []),
     m.Progress: (SESSION, [[task_id(1), 1, 0.5, None, None]]),
+    m.CheckIdle: (SESSION,),
     m.HoldUndos: (SESSION, [[task_id(1), True]]),
     m.Checkpoint: (SESSION, [[task_id(1), 1, 1, b"data"]]),
     m.Remember: (SESSION, [[task_id(1), 1, 0, b"row", None, False]]),
