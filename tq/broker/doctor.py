@@ -200,8 +200,8 @@ def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding
     if p99_ms * 10 <= election_ms:
         return Finding("syncs", text)
     text += (
-        f", which is too slow for the election timeout of {election_ms} ms. Use a faster disk, or check what else is "
-        "writing to this one"
+        f", which is too slow for the election timeout of {election_ms} ms. Check whether this machine is short of "
+        "CPU time, and then whether the disk is slow or busy"
     )
     return Finding("syncs", text, is_problem=True)
 

@@ -14,7 +14,7 @@ from tq import limits
 from tq.model import legacy_text
 from tq.model.catch_up import list_waiting_for_snapshot
 from tq.model.enums import RejectionKind, join_names
-from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates
+from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates, RaftStats
 from tq.observability.progress import format_progress
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
@@ -578,8 +578,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     elif node.get("clock") == "warn":
         report("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
     if (raft := node.get("raft")) and raft.get("election_is_short") and not cluster.is_single_node:
-        text = 'its disk is too slow for the election timeout. Use a faster disk, and avoid profile = "fast"'
-        report("slow_disk", "today", text)
+        report("slow_disk", "today", *_describe_slow_syncs(raft))
     for warning in node.get("warnings") or []:
         report("warning", "today", warning)
     for peer, connection in sorted((node.get("peers") or {}).items()):
@@ -596,3 +595,17 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
                 "check the network between the two nodes",
             )
     return problems
+
+
+def _describe_slow_syncs(raft: RaftStats) -> tuple[str, str]:
+    """Return the problem and the advice. A sync's duration includes any wait for a CPU, so the cause is unknown."""
+    p99_ms = raft.get("sync_p99_ms", 0)
+    text = (
+        f"its log syncs are too slow for the election timeout (median {raft.get('sync_p50_ms', 0):.1f} ms, "
+        f"p99 {p99_ms:.0f} ms)"
+    )
+    action = "check whether the node is short of CPU time, and then whether its disk is slow or busy"
+    # The default profile's timeout is ten times such a sync, so this node must have a shorter one.
+    if 0 < 10 * p99_ms <= limits.RAFT_ELECTION_MS_DEFAULT[0]:
+        action += '. Removing profile = "fast" would also give the syncs enough time'
+    return text, action

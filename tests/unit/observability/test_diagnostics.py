@@ -62,6 +62,13 @@ def test_node_problems_are_detected(status: Any, code: str) -> None:
     assert codes(status) == [code]
 
 
+@pytest.mark.parametrize(("p99_ms", "needs_fast_profile"), [(40, True), (61, False), (2_000, False)])
+def test_slow_syncs_mention_the_cpu_and_only_a_profile_that_is_set(p99_ms: int, needs_fast_profile: bool) -> None:
+    slow = {**NODE, "raft": {"election_is_short": True, "sync_p50_ms": 0.4, "sync_p99_ms": p99_ms}}
+    (problem,) = list_problems({**HEALTHY_STATUS, "nodes": [slow, NODE, NODE]}, (), (WORKER,), ())
+    assert ("CPU" in problem.action, "profile" in problem.action) == (True, needs_fast_profile)
+
+
 def test_slow_disk_is_not_an_election_problem_on_a_single_node() -> None:
     slow = {**NODE, "raft": {"election_is_short": True}}
     assert codes({**HEALTHY_STATUS, "nodes": [slow]}) == []

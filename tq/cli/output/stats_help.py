@@ -86,7 +86,7 @@ DESCRIPTIONS = {
     "raft.sync_p50_ms": "median sync duration",
     "raft.sync_p99_ms": "p99 sync duration",
     "raft.terms_begun": "elections started by this node",
-    "raft.election_is_short": "whether the disk is too slow for the election timeout",
+    "raft.election_is_short": "whether log syncs are too slow for the election timeout",
     "store.format": "store format; 2 has row checksums",
     "store.map_bytes": "store capacity before the next resize",
     "store.file_bytes": "size of the store file",

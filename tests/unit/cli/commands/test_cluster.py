@@ -114,7 +114,7 @@ def test_unreachable_nodes_have_the_same_json_keys() -> None:
         ),
         ({"clock": "far"}, "n3: its clock is too far off"),
         ({"clock": "warn"}, "n3: its clock differs"),
-        ({"raft": {"election_is_short": True}}, "n3: its disk is too slow"),
+        ({"raft": {"election_is_short": True}}, "n3: its log syncs are too slow"),
         ({"peers": {"n9": {"refused": "not of this cluster"}}}, "n3: rejects connections from n9: not of this cluster"),
         ({"peers": {"n2": {"refused": None, "reachable": False, "reason": "silence"}}}, "n3: cannot reach n2: silence"),
     ],
