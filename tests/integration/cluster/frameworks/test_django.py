@@ -13,18 +13,27 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 PAGES = ROOT / "docs" / "integrations"
 HAS_TASKS = django.VERSION >= (6,)
+REPEATED_UPLOAD = """
+from fastapi.testclient import TestClient
+from tq.contrib.outbox import Relay, create_tables
+from uploads import api, resize, sessions
+
+create_tables("sqlite:///pictures.db")
+with TestClient(api) as client:
+    (id,) = {client.post("/uploads/dog.png").json()["task"] for _ in range(2)}
+    client.portal.call(sessions.kw["bind"].dispose)
+with resize.app as app:
+    assert Relay("sqlite:///pictures.db", app).send() == 2
+    assert resize.handle(id).status().state == "pending"
+"""
 
 
 @pytest.mark.timeout(300)
 def test_examples_work(sandbox: Sandbox) -> None:
-    """The page assumes that a broker is running."""
-    broker = sandbox.broker()
-    broker.start_ready()
     reader = Reader(sandbox)
-    reader.ports["7379"] = broker.address.rpartition(":")[2]
-    reader.environ["TQ_BROKERS"] = broker.address
     for block in blocks(PAGES / "web-frameworks.md") + blocks(PAGES / "outbox.md"):
         reader.read(block)
+    reader.read(("python", REPEATED_UPLOAD))
     reader.close()
 
 
