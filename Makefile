@@ -168,7 +168,6 @@ pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
 	$(BIN)/python -m tests.tools.docs.protocol_vectors
 	$(BIN)/python -m tests.tools.docs.protoset
 	$(BIN)/python -m tests.tools.docs.state_diagram
-	$(BIN)/python -m tests.tools.docs.defaults_reference
 
 manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; needs helm
 	$(BIN)/python -m tests.system.deploy.kubernetes.manifests

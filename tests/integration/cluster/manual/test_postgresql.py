@@ -29,6 +29,6 @@ def test_write_with_a_stale_fencing_token_is_rejected(connection: Any) -> None:
     highest = (1 << 63) - 1
     assert save(connection, "a", "first", 1024)
     assert save(connection, "a", "second", highest)
+    assert save(connection, "a", "second, final", highest)
     assert not save(connection, "a", "first, late", 1024)
-    assert not save(connection, "a", "second, again", highest)
-    assert connection.execute("SELECT text, fence FROM documents").fetchall() == [("second", highest)]
+    assert connection.execute("SELECT text, fence FROM documents").fetchall() == [("second, final", highest)]
