@@ -34,6 +34,8 @@ BY_HTTP_ALONE = {
     "transfer_leadership",
 }
 """Administrative operations, which gRPC does not offer."""
+SHARED_FIELDS = {"State": {"has_shared_key"}}
+"""Fields that only one of a message's methods sets. Giving it another message would change the generated clients."""
 
 
 def test_protoset_matches_the_proto_file() -> None:
@@ -49,7 +51,8 @@ def test_each_operation_has_a_grpc_method() -> None:
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -> None:
     for message, meant in expected_fields(method):
-        assert set(message.fields_by_name) == set(meant), f"{message.name}: run python -m tests.tools.docs.protoset"
+        expected = set(meant) | SHARED_FIELDS.get(message.name, set())
+        assert set(message.fields_by_name) == expected, f"{message.name}: run python -m tests.tools.docs.protoset"
     for message, kinds in taken(method):
         in_bytes = {name for name, kind in kinds.items() if Base64 in (type(kind), type(getattr(kind, "inner", None)))}
         assert {field.name for field in message.fields if field.type == field.TYPE_BYTES} == in_bytes
