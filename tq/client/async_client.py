@@ -172,6 +172,9 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     streamed = client_method(Operations.streamed)
     group = client_method(Operations.group)
     group_members = client_method(Operations.group_members)
+    workflow = client_method(Operations.workflow)
+    cancel_workflow = client_method(Operations.cancel_workflow)
+    retry_workflow = client_method(Operations.retry_workflow)
 
     list = client_method(Operations.list)
     retry_where = client_method(Operations.retry_where)

@@ -18,6 +18,7 @@ from tq.model.hooks import HOOK_STATES
 from tq.model.named_limits import CHANGES, FIRST_REQUEST
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.model.value_record import is_valid_write
+from tq.model.workflow_parts import BATCH_PARTS_MAX, PARTS_MAX, PartRole
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
 
 Check = Callable[[Any], bool]
@@ -301,6 +302,7 @@ Patterns = Annotated[
 ]
 
 Id = Annotated[bytes, is_id, f"must be {limits.ID_BYTES} bytes"]
+OptionalId = Annotated[bytes | None, optional(is_id), f"must be {limits.ID_BYTES} bytes"]
 Ids = Annotated[list[bytes], is_ids, f"must be a list of at most {BATCH_MAX} IDs of {limits.ID_BYTES} bytes each"]
 StepNumbers = Annotated[
     list[int],
@@ -356,6 +358,21 @@ StepAppends = Annotated[
 ]
 Groups = Annotated[
     list[list[Any]], list_of(is_group, limits.BATCH_GROUPS_MAX), "must be a list of [id, name, open_ms, members, steps]"
+]
+_is_part_number: Final = integer_between(0, PARTS_MAX)
+WorkflowBatch = Annotated[
+    list[Any],
+    row_of(
+        is_id,
+        _is_part_number,
+        list_of(row_of(is_number, integer_between(0, max(PartRole))), BATCH_PARTS_MAX),
+        is_boolean,
+        optional(is_lease),
+    ),
+    "must be [id, first number, parts, is_last, owner]",
+]
+RetryCursor = Annotated[
+    list[Any] | None, optional(row_of(is_boolean, _is_part_number)), "must be [is_restarting, number]"
 ]
 Changes = Annotated[
     list[list[object]],

@@ -445,6 +445,18 @@ def test_groups(kind: ClientKind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
+def test_task_is_cancelled_and_retried_as_a_workflow(kind: ClientKind, broker: Broker, queue: str) -> None:
+    async def scenario() -> None:
+        async with kind.client(broker.address) as client:
+            task = await client.submit("echo", queue=queue)
+            assert await client.cancel_workflow(task.id) == "cancelled"
+            info = await client.workflow(task.id)
+            assert ([step.id for step in info.steps], info.progress.members["cancelled"]) == ([task.id], 1)
+            assert await client.retry_workflow(task.id) == "pending"
+
+    kind.run(scenario)
+
+
 def test_errors_have_types(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:

@@ -1152,6 +1152,7 @@ class Model:
             Timer.KEYS_SET,
             Timer.STEP_COPY,
             Timer.RETIRED_QUEUE,
+            Timer.PARKED_WORK,
             Timer.REFERENCES,
             Timer.LIMIT_RESUMED,
         ):

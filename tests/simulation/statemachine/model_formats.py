@@ -24,7 +24,10 @@ COMMANDS = {
     6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle "
     "HooksDeclare HooksRemove ValuesSet BatchesDeclare",
     7: "SubmitChildren SignalFromTask ManifestDeclare",
+    11: "SubmitParts WorkflowCancel WorkflowRetry",
 }
+UNMODELLED = {c.Op.SUBMIT_PARTS, c.Op.WORKFLOW_CANCEL, c.Op.WORKFLOW_RETRY}
+"""A model would only repeat the broker's rules for these, so ``tests/simulation/workflows`` tests them instead."""
 FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
 TASK_OPTIONS = {
     3: ("depends_on", "inputs", "order_key", "concurrency_key", "rate_key", "fair_key", "unique_ms", "debounce"),

@@ -78,7 +78,7 @@ class Waits:
         for more in body[3:4]:
             own += more
         if own:
-            owner = task.id if task.step_log or task.checkpoint is not None else None
+            owner = task.id if task.step_log or task.checkpoint is not None or task.references else None
             self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace, owner)))
 
     def cancel_children(self, task: Task, grace: int) -> None:
@@ -95,7 +95,8 @@ class Waits:
             if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
                 return
         if owner in model.tasks:
-            if model.tasks[owner].state not in FINAL_STATES and model.tasks[owner].reason != "cleanup":
+            is_ending = model.tasks[owner].state in FINAL_STATES or model.tasks[owner].reason == "cleanup"
+            if not is_ending and model.tasks[owner].grace is None:
                 return
             if id not in model.tasks[owner].own_promises:
                 model.tasks[owner].cancelled_children.append(id)
@@ -109,6 +110,13 @@ class Waits:
 
     def on_due(self, task: Task) -> None:
         """Restart the children that were cancelled with the task, and then make it pending."""
+        if task.cancelled_children and task.spec.order_key is not None:
+            if task.order_position is None:
+                task.order_position = (self.model.index, self.model.ordinal)
+                self.model.ordinal += 1
+            if not self.model.key_limits.holds_order_key(task):
+                task.due = self.model.time + 1_000
+                return
         while task.cancelled_children:
             if self._is_stopping(task.cancelled_children[-1]):
                 task.due = self.model.time + 250

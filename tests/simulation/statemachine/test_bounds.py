@@ -331,6 +331,13 @@ def odd_commands(draw: st.DrawFn) -> Any:
             "ana",
         ],
         Op.SUBMIT_CHILDREN: [[draw(odd)], False, [], [], None, number_id(1)],
+        Op.SUBMIT_PARTS: [
+            [task_spec.encode(task_spec.Spec(number_id(15), "echo", b""))],
+            *(True, [], [], None, None),
+            [number_id(15), draw(st.integers(0, 1)), [[draw(st.integers(0, 1)), draw(st.integers(0, 4))]], True, None],
+        ],
+        Op.WORKFLOW_CANCEL: [number_id(1), draw(odd)],
+        Op.WORKFLOW_RETRY: [number_id(16), number_id(1), 0, [False, draw(odd)], None],
         Op.SIGNAL_FROM_TASK: [number_id(14), number_id(1), "pay", "t", b"yes", "", draw(st.just(number_id(1)) | odd)],
         Op.SIGNAL: [number_id(14), draw(st.just(number_id(1)) | odd), "pay", "t", b"yes", ""],
         Op.RUN_AGAIN: [number_id(13), number_id(1), [draw(odd)]],

@@ -14,7 +14,7 @@ import pytest
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
-from tests.simulation.statemachine.model_formats import needed_format
+from tests.simulation.statemachine.model_formats import UNMODELLED, needed_format
 from tq import limits
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
@@ -94,7 +94,7 @@ def test_every_command_matches_the_model_and_declares_its_format(first_seed: int
         print("seed", seed)
         seen += run(seed).seen
     if first_seed == 0:  # Other seeds may lack a rare command by chance.
-        expected = [*[op.name for op in c.Op], *map(repr, ModelledGenerator.outcomes)]
+        expected = [*[op.name for op in c.Op if op not in UNMODELLED], *map(repr, ModelledGenerator.outcomes)]
         assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"
 
 

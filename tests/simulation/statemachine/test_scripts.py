@@ -15,6 +15,7 @@ import pytest
 
 from tests.simulation.statemachine.harness import START_MS, Harness
 from tests.simulation.statemachine.language import ScriptParser, duration_ms
+from tests.simulation.statemachine.model_formats import UNMODELLED
 from tests.simulation.statemachine.rendering import Printer
 from tq.model import cbor
 from tq.statemachine.commands import Op
@@ -84,5 +85,5 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
 def test_each_command_has_a_script() -> None:
     entries = [raw for path in SCRIPTS for _, raw in run(path.read_text())[1].entries]
     covered = {Op(command[0]) for raw in entries for command in cbor.loads_entry(raw)[2]}
-    missing = [op.name for op in Op if op not in covered | WITHOUT]
+    missing = [op.name for op in Op if op not in covered | WITHOUT | UNMODELLED]
     assert not missing, f"{', '.join(missing)}: add a script for the rule in tests/simulation/statemachine/scripts/"

@@ -43,7 +43,7 @@ MUTANTS = (
             (
                 "tq/broker/handlers/writes.py",
                 "self._leadership.propose(\n"
-                "            self._choose_variant(requester, message.parent, commands.Submit(specs, message.atomic)),\n"
+                "            self._choose_variant(requester, message, commands.Submit(specs, message.atomic)),\n"
                 "            len(specs),\n"
                 "            size,\n"
                 "            make_responder(requester, rid, reply),\n"

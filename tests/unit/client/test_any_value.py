@@ -26,7 +26,7 @@ from tq.client.filters import Filters
 from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import Operations
 from tq.client.specs import TaskFields, encode
-from tq.errors import InvalidRequest, ProtocolError, TqError
+from tq.errors import InvalidRequest, NotFound, ProtocolError, TqError
 from tq.model.enums import State
 from tq.protocol import messages as m
 
@@ -79,6 +79,8 @@ class Broker(MachineBroker):
                 return m.LogInReply(request.rid, "tql_")
             case m.GroupMembers():
                 return m.GroupMembersReply(request.rid, 1, [], None)
+            case m.GetWorkflow() | m.CancelWorkflow() | m.RetryWorkflow():
+                raise NotFound("there is no such workflow")
             case m.ListDurable():
                 return m.ListDurableReply(request.rid, 1, [], None, None)
             case m.GetValues():

@@ -320,6 +320,36 @@ CASES: list[tuple[Message, str]] = [
         "00000019 a8 8408182a81a265737461746564646561646473746570f5f6",
     ),
     (
+        m.SubmitTask(1, [SPEC], True, None, None, None, [ID, 2, [[0, 1]], True, [OP, 4096]]),
+        "00000054 02 870181581d8350000102030405060708090a0b0c0d0e0f646563686f4568656c6c6ff5f6f6f6855000010203"
+        "0405060708090a0b0c0d0e0f0281820001f58250bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb191000",
+    ),
+    (
+        m.GetWorkflow(8, ID, True, 200, 42),
+        "00000019 53 850850000102030405060708090a0b0c0d0e0ff518c8182a",
+    ),
+    (
+        m.WorkflowReply(8, 42, [{"state": "dead"}], [2], {"total": 1}, OP, 200),
+        "0000002f d3 8708182a81a165737461746564646561648102a165746f74616c0150bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb18c8",
+    ),
+    (
+        m.CancelWorkflow(8, ID, 5000),
+        "00000017 54 830850000102030405060708090a0b0c0d0e0f191388",
+    ),
+    (
+        m.CancelWorkflowReply(8, 42),
+        "00000005 d4 8208182a",
+    ),
+    (
+        m.RetryWorkflow(8, OP, ID, 5000, [True, 2], [OP, 4096]),
+        "00000040 55 860850bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb50000102030405060708090a0b0c0d0e0f19138882f5028250"
+        "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb191000",
+    ),
+    (
+        m.RetryWorkflowReply(8, 42, [False, 3], ID, False),
+        "0000001a d5 8508182a82f40350000102030405060708090a0b0c0d0e0ff4",
+    ),
+    (
         m.BeginJob(8, ID, "cancel", {"queue": "mail"}, 10, 5000, 1700000000000, "ana"),
         "00000038 31 880850000102030405060708090a0b0c0d0e0f6663616e63656ca1657175657565646d61696c0a1913881b00"
         "00018bcfe5680063616e61",

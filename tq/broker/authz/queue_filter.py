@@ -27,7 +27,7 @@ from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.views import queries
-from tq.statemachine.workflows import delegation
+from tq.statemachine.workflows import delegation, records
 from tq.store.txn import ReadTxn
 
 Items = list[Any]
@@ -255,8 +255,13 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
 
 
 def _redact_wait(txn: ReadTxn, requester: Requester, wait: WaitBody) -> WaitBody:
-    awaited = [(id if is_task_visible(txn, requester, id) else NO_ID, is_child) for id, is_child in wait.awaited]
-    children = wait.other_children and [id for id in wait.other_children if is_task_visible(txn, requester, id)]
+    def is_visible(id: bytes) -> bool:
+        # A child workflow is named by its last step, which does not exist while the workflow is partly submitted.
+        workflow = records.read(txn, id)
+        return is_task_visible(txn, requester, id if workflow is None or workflow.is_submitted else workflow.last_step)
+
+    awaited = [(id if is_visible(id) else NO_ID, is_child) for id, is_child in wait.awaited]
+    children = wait.other_children and list(filter(is_visible, wait.other_children))
     return wait._replace(awaited=awaited, other_children=children)
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from tq.auth import api_keys
 from tq.errors import NotLeader, from_wire
 from tq.model.task_spec import ON_SUCCESS, UNIQUE_RUNNING, Spec, encode
+from tq.model.workflow_parts import PartRole, WorkflowBatch
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import Workload
@@ -58,6 +59,12 @@ class Housekeeper(Actor):
         child = TASK._replace(id=new_id(), depends_on=((parent.id, ON_SUCCESS),))
         yield m.SubmitTask, [encode(parent), encode(child)]
         yield m.SubmitTask, [encode(child)], False, None, None, parent.id
+        first = TASK._replace(id=new_id())
+        second = TASK._replace(id=new_id(), depends_on=((first.id, ON_SUCCESS),))
+        batch = WorkflowBatch(second.id, 0, [[0, int(PartRole.STEP)], [1, int(PartRole.STEP)]], True, None)
+        yield m.SubmitTask, [encode(first), encode(second)], True, None, None, None, list(batch)
+        yield m.CancelWorkflow, second.id, 0
+        yield m.RetryWorkflow, new_id(), second.id
         yield m.Signal, new_id(), child.id, "chore", "", b"", parent.id
         yield m.ChangeNotes, [[int(NoteAction.SET), "chore", b"", 100]]
         yield m.SetCron, new_id(), "chore", "set", {"plan": PLAN}

@@ -23,3 +23,4 @@ from tq.statemachine.commands.named_limits import *  # noqa: F403 - the package 
 from tq.statemachine.commands.schedules import *  # noqa: F403 - the package is the registry
 from tq.statemachine.commands.tasks import *  # noqa: F403 - the package is the registry
 from tq.statemachine.commands.workers import *  # noqa: F403 - the package is the registry
+from tq.statemachine.commands.workflows import *  # noqa: F403 - the package is the registry

@@ -69,7 +69,7 @@ from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_lim
 from tq.statemachine.log_formats import FAIR_LIMITS_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
-from tq.statemachine.workflows import inputs
+from tq.statemachine.workflows import inputs, parked_work
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -216,6 +216,19 @@ def _enqueue_first_time(
     return limit_ids, _join_subqueue(ctx, id, limit_ids, lane_key, position)
 
 
+def join_order(ctx: ApplyContext, task: Task) -> None:
+    """Put a retried task that does not become pending in line for its order key, if it has one."""
+    if task.limits is not None and task.limits.order != NO_LIMIT and not task.limits.is_in_order_queue:
+        task.limits = task.limits._replace(order_position=keys.POSITION.pack(*ctx.next_position()))
+        ctx.txn.put(Table.KEYS, keys.limit_order(task.limits.order, task.limits.order_position), task.id)
+
+
+def has_order_turn(txn: ReadTxn, task: Task) -> bool:
+    """Return whether no earlier task with the same order key is unfinished."""
+    limit_ids = task.limits
+    return limit_ids is None or not limit_ids.is_in_order_queue or find_order_holder(txn, limit_ids.order) == task.id
+
+
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
     """Remove a task that is no longer pending from READY and from its subqueue.
 
@@ -333,6 +346,8 @@ def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
         _set_status(
             ctx, next_id, _join_subqueue(ctx, next_id, _task_limits(next_task), *ready_key_parts(ctx, next_task)), raw
         )
+    elif raw[t.STATE_OFFSET] == State.WAITING:  # See ``join_order``.
+        parked_work.wake(ctx, next_id)
 
 
 def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:

@@ -24,15 +24,16 @@ from typing import Final
 from tq import limits
 from tq.errors import InvalidState
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, State
+from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import Inputs
+from tq.model.workflow_parts import DELEGATED_STRICT_GROUP, PartRole
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts.feature_queues import NEEDS_DURABLE, NEEDS_INPUTS, NEEDS_STEPS
 from tq.statemachine.durable import step_log, suspension_record
 from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.workflows import group
+from tq.statemachine.workflows import group, records
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -49,7 +50,25 @@ def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
     if not task.flags & t.HAS_PARENTS:
         return ()
     delegated = read_delegate(txn, task.id) if task.fence else None  # Only a task that has run can have delegated.
-    return read_inputs(txn, task.id) if delegated is None else (delegated,)
+    if delegated is None:
+        return read_inputs(txn, task.id)
+    delegate_id, _parameter = delegated
+    return ((delegate_id, DELEGATED_STRICT_GROUP),) if _has_failed_before_tolerant_group(txn, task) else (delegated,)
+
+
+def _has_failed_before_tolerant_group(txn: ReadTxn, task: Task) -> bool:
+    """Return whether a task's workflow ends in a tolerant group whose members were skipped because of an earlier step.
+
+    That group's policy covers only the failures of its own members.
+    """
+    workflow = records.read_reported(txn, task.id)
+    parts = [] if workflow is None else records.read_parts_below(txn, workflow.id, workflow.part_count, SCANNED_MAX)
+    steps = [part for part in parts if not part.is_error_handler]
+    strict_step = next((part for part in steps if part.role == PartRole.STEP), None)
+    if strict_step is None or strict_step is steps[0]:
+        return False
+    item = records.read_item(txn, strict_step.id)
+    return item is not None and item.state is not State.COMPLETED and item.reason != Reason.REPLACED
 
 
 def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:

@@ -325,6 +325,8 @@ AUDIT_ACTIONS: Final = {
     "tasks.cancel": "cancelled tasks",
     "tasks.retry": "retried tasks",
     "tasks.purge": "deleted tasks",
+    "workflows.cancel": "cancelled workflow",
+    "workflows.retry": "retried workflow",
     "job.stop": "stopped bulk operation",
     "worker.drain": "drained worker",
     "cluster.transfer": "transferred leadership",

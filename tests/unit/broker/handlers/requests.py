@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.unit.broker.rig import SESSION, connect_with_task, cron_task, task, task_id
 from tq.protocol import messages as m
+from tq.statemachine.commands import FormatUpgrade
 
 GROUP = b"g" * 16
 REQUESTS = {
@@ -26,6 +27,9 @@ REQUESTS = {
     m.DryRun: ("retry", {}),
     m.ExplainTask: (task_id(1),),
     m.GroupMembers: (GROUP,),
+    m.GetWorkflow: (task_id(20),),
+    m.CancelWorkflow: (task_id(20), 0),
+    m.RetryWorkflow: (b"w" * 16, task_id(20)),
     m.RegisterWorker: (SESSION, "w", ["work"], ["default"]),
     m.ClaimTask: (SESSION, 1, [], 1, 0),
     m.TaskResult: (SESSION, [[task_id(1), 1, 2, None]]),
@@ -78,7 +82,9 @@ REQUESTS = {
 
 
 def with_group(rig):
-    """Create a group, and task 1."""
+    """Create a group and the tasks 1 and 20, in a cluster that records workflows."""
     peer = connect_with_task(rig)
+    rig.broker.leadership.propose(FormatUpgrade(), 1, 0, lambda _result, _index: None)
+    peer.call(m.SubmitTask, [task(20, queue="idle")])
     peer.call(m.SubmitTask, [], True, [[GROUP, "group", None, [], []]])
     return peer

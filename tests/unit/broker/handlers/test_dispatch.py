@@ -17,7 +17,9 @@ from tq.protocol.codec import MESSAGES, REQUEST_TYPES
 LEADERS = {
     m.SubmitTask,
     m.CancelTask,
+    m.CancelWorkflow,
     m.RetryTasks,
+    m.RetryWorkflow,
     m.PurgeTasks,
     m.RegisterWorker,
     m.ClaimTask,

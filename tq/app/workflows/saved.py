@@ -1,0 +1,50 @@
+"""The handle that ``App.workflow`` restores from the broker's record of a workflow."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.app.effects import Effects, client_call
+from tq.app.handle import TaskHandle
+from tq.app.interfaces import AppInterface
+from tq.app.workflows.handles import GroupHandle, WorkflowHandle
+from tq.client.ids import TaskId, to_bytes
+from tq.client.models import Submitted, TaskInfo
+from tq.client.sync_client import Client
+from tq.util.seconds import Seconds
+
+
+def restore_workflow(app: AppInterface, id: TaskId) -> Effects[WorkflowHandle[Any]]:
+    info = yield from client_call(app, Client.workflow, id)
+
+    def to_handle(part: TaskInfo) -> TaskHandle[Any]:
+        submitted = Submitted(to_bytes("id", part.id), "", None)
+        if part.members is None:
+            return TaskHandle(app, submitted, app.decode)
+        return GroupHandle(app, submitted, app.decode, [], [], info.tolerant_groups.get(part.id, "stop"))
+
+    steps, handlers = list(map(to_handle, info.steps)), list(map(to_handle, info.error_handlers))
+    return SavedWorkflowHandle(app, Submitted(to_bytes("id", info.id), "", None), app.decode, steps, handlers)
+
+
+class SavedWorkflowHandle(WorkflowHandle[Any]):
+    """A handle that leaves cancellations and retries to the broker, which can tell the shared parts from the others."""
+
+    __slots__ = ()
+
+    def cancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
+        return self.app.client.cancel_workflow(self.id, wait=wait, grace=grace)
+
+    async def acancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
+        state: str = await self.app.acall(Client.cancel_workflow, self.id, wait=wait, grace=grace)
+        return state
+
+    def _retry_steps(self, delay: Seconds) -> Effects[str]:
+        return (yield from client_call(self.app, Client.retry_workflow, self.id, delay=delay))
+
+    def result_from(self, info: TaskInfo, timeout: Seconds | None = None) -> Effects[Any]:
+        last = self.steps[-1]
+        if not isinstance(last, GroupHandle):
+            return (yield from super().result_from(info, timeout))
+        whole: GroupHandle[Any] = GroupHandle(self.app, self._submitted, self._decode, self.steps, [], last.failed)
+        return (yield from whole.result_from(info, timeout))

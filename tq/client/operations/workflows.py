@@ -1,0 +1,210 @@
+"""Client methods that read, cancel and retry a workflow as a whole."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import Counter
+from contextlib import suppress
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.client import decode
+from tq.client.calls import RequestFactory
+from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import TaskInfo
+from tq.client.operations.groups import GroupInfo, GroupOperations
+from tq.client.operations.session import HeldTask, id_and_fence
+from tq.client.validation import check_bool, duration_ms
+from tq.errors import InvalidState, NotFound, Unsupported, WaitTimeout
+from tq.model.enums import STATE_NAMES
+from tq.model.workflow_parts import PartRole
+from tq.protocol import messages as m
+from tq.util.seconds import Seconds
+
+_POLICIES: Final = {PartRole.SKIPS_FAILED: "skip", PartRole.KEEPS_FAILED: "keep"}
+
+
+@attrs.frozen
+class WorkflowInfo:
+    """A workflow's steps and progress, as returned by ``Client.workflow``.
+
+    Attributes:
+        id: The ID of its last step.
+        steps: The tasks and groups of its chain, in order. For a task that returns a workflow, this is only that task.
+        error_handlers: Its ``on_failure`` tasks, without those inside its groups.
+        tolerant_groups: The ``failed`` policy, ``"skip"`` or ``"keep"``, of each step that tolerates failures, by ID.
+        returned_by: The ID of the task that has returned these steps, or None.
+        progress: The workflow's state, and the number of its steps in each state. A group counts as its members, and a
+            step that has returned a workflow counts as the steps of that workflow.
+    """
+
+    id: str
+    steps: tuple[TaskInfo, ...]
+    error_handlers: tuple[TaskInfo, ...]
+    tolerant_groups: dict[str, str]
+    returned_by: str | None
+    progress: GroupInfo
+
+
+class WorkflowOperations(GroupOperations):
+    """The client methods for whole workflows."""
+
+    @abstractmethod
+    def wait(self, id: TaskId, timeout: Seconds | None = None, *, min_index: int = 0) -> Operation[TaskInfo]: ...
+
+    def workflow(
+        self, id: TaskId, *, enclosing: bool = False, min_index: int = 0, timeout: Seconds | None = None
+    ) -> Operation[WorkflowInfo]:
+        """Return a workflow's steps and progress.
+
+        Args:
+            id: The ID of a submitted workflow, which is that of its last step, or of a task that returns a workflow.
+            enclosing: Return the workflow to which the task or group ``id`` belongs, as any step or member.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``.
+            timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The ID is unknown, or the workflow was purged.
+            InvalidState: The ID identifies no recorded workflow, for example because an older release submitted it.
+            PermissionDenied: The API key may not see all of the workflow's queues.
+            Unsupported: The cluster does not record workflows yet.
+        """
+        raw, enclosing = to_bytes("id", id), check_bool("enclosing", enclosing)
+        parts: list[tuple[TaskInfo, int]] = []
+        counts = Counter(dict.fromkeys([*STATE_NAMES, "unneeded"], 0))
+        cursor: int | None = 0
+        while cursor is not None:
+            request = bind_request(
+                cursor, lambda rid, at: m.GetWorkflow(rid, raw, enclosing, at, self.read_index(min_index))
+            )
+            reply = expect_reply((yield from self._send_to_recorder(request, timeout)), m.WorkflowReply)
+            parts += zip([decode.task_info(row, reply.index) for row in reply.parts], reply.roles, strict=True)
+            counts.update(reply.counts)
+            cursor, owner = reply.cursor, reply.owner
+        steps = tuple(info for info, role in parts if role != PartRole.ERROR_HANDLER)
+        if not steps:
+            raise NotFound(f"the steps of the workflow of {to_text(raw)} were purged", detail={"purged": True})
+        return WorkflowInfo(
+            id=steps[-1].id,
+            steps=steps,
+            error_handlers=tuple(info for info, role in parts if role == PartRole.ERROR_HANDLER),
+            tolerant_groups={info.id: _POLICIES[PartRole(role)] for info, role in parts if role in _POLICIES},
+            returned_by=None if owner is None else to_text(owner),
+            progress=_summarize(steps, counts),
+        )
+
+    def cancel_workflow(
+        self, id: TaskId, *, grace: Seconds | None = None, wait: Seconds | None = None, timeout: Seconds | None = None
+    ) -> Operation[str]:
+        """Cancel a workflow's unfinished steps and its error handlers, except the tasks that others still need.
+
+        Args:
+            id: The ID of a submitted workflow, or of a task that returns a workflow.
+            grace: The grace period in which running tasks must stop, in seconds. Defaults to 10.
+            wait: Seconds to wait for the task or group ``id`` to finish. By default, the call does not wait.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The final state of the task or group ``id``, or ``"cancelling"`` if it is still stopping.
+
+        Raises:
+            WaitTimeout: It did not finish within ``wait`` seconds. See ``workflow`` for the other exceptions.
+        """
+        raw = to_bytes("id", id)
+        grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
+        reply = yield from self._send_to_recorder(lambda rid: m.CancelWorkflow(rid, raw, grace_ms), timeout)
+        expect_reply(reply, m.CancelWorkflowReply)
+        try:
+            info = yield from (self._read(raw, timeout) if wait is None else self.wait(raw, wait))
+        except NotFound:  # The last step was never submitted, or has been purged since.
+            return "cancelled"
+        return info.state if info.ended else "cancelling"
+
+    def retry_workflow(
+        self, id: TaskId, *, delay: Seconds = 0, by: HeldTask | None = None, timeout: Seconds | None = None
+    ) -> Operation[str]:
+        """Resume a failed or cancelled workflow, and restore its error handlers. Completed tasks do not run again.
+
+        If a cancelled step is still running, the call first waits for it to stop.
+
+        Args:
+            id: The ID of a submitted workflow, or of a task that returns a workflow.
+            delay: Seconds to wait before the first retried tasks can start. Defaults to 0.
+            by: For tq's own workers: the attempt that resumes the submission of its task's workflow.
+            timeout: Timeout for each request and for that wait, in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The new state of the task or group ``id``.
+
+        Raises:
+            InvalidState: Nothing can be retried, or a step is still stopping. See ``workflow`` for other exceptions.
+        """
+        raw, delay_ms = to_bytes("id", id), duration_ms("delay", delay)
+        owner = None if by is None else list(id_and_fence(by))
+        cursor, has_restarted = None, False
+        while True:  # Each slice passes some parts, or follows the end of a task that was stopping.
+            fields = self.new_id(), raw, delay_ms, cursor, owner
+            request = bind_request(fields, lambda rid, values: m.RetryWorkflow(rid, *values))
+            reply = expect_reply((yield from self._send_to_recorder(request, timeout)), m.RetryWorkflowReply)
+            cursor, has_restarted = reply.cursor, has_restarted or reply.has_restarted
+            if cursor is None:
+                break
+            if reply.stopping is not None:
+                yield from self._wait_until_stopped(reply.stopping, timeout)
+        if owner is not None:  # The last step may not have been submitted yet.
+            return "waiting"
+        state = (yield from self._read(raw, timeout)).state
+        if not has_restarted:
+            raise InvalidState(f"cannot retry workflow {to_text(raw)}: it is {state}, and has no step to retry")
+        return state
+
+    def _wait_until_stopped(self, id: bytes, timeout: Seconds | None) -> Operation[None]:
+        try:
+            with suppress(NotFound):
+                yield from self.wait(id, self.timeout_ms / 1000 if timeout is None else timeout)
+        except WaitTimeout:
+            raise InvalidState(
+                f"cannot retry the workflow yet, because its task {to_text(id)} is still stopping. Try again when "
+                "that task has finished"
+            ) from None
+
+    def _read(self, id: bytes, timeout: Seconds | None) -> Operation[TaskInfo]:
+        reply = yield from self.request(lambda rid: m.GetTask(rid, id, 0, self.read_index()), m.GetReply, timeout)
+        return decode.task_info(reply.task, reply.index)
+
+    def _send_to_recorder(self, request: RequestFactory, timeout: Seconds | None) -> Operation[Any]:
+        try:
+            return (yield SendRequest(request, self.deadline_ms(timeout)))
+        except Unsupported as error:
+            raise Unsupported(
+                f"cannot use a workflow as a whole: {error.message.removesuffix('.')}. The cluster records workflows "
+                "once all nodes run tq 0.10.0 or newer and their downgrade window has ended. Until then, use the "
+                "handle that `submit()` returned, or the IDs of its steps",
+                detail=error.detail,
+            ) from None
+
+
+def _summarize(steps: tuple[TaskInfo, ...], counts: Counter[str]) -> GroupInfo:
+    last, members = steps[-1], dict(counts)
+    state, reason = (last.state, last.reason) if last.ended else ("running", None)
+    if state not in ("running", "completed", "cancelled"):
+        state, reason = "dead", "members"
+    return GroupInfo(
+        id=last.id,
+        name=last.type,
+        state=state,
+        reason=reason,
+        total=members.pop("total", 0),
+        failed=members.pop("failed", 0),
+        members=members,
+        is_open=False,
+        group=None,
+        queues=tuple(sorted({step.queue for step in steps})),
+        created_at=min(step.created_at or 0 for step in steps),
+        ended_at=last.ended_at,
+        index=last.index,
+    )

@@ -1,0 +1,55 @@
+"""How a submission describes the workflow that it belongs to.
+
+A workflow's *parts* are its steps and error handlers: the tasks and groups that are not inside one of its groups. They
+are numbered in dependency order. ``tq/statemachine/workflows/records.py`` describes what the broker stores.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Any, Final, NamedTuple
+
+from tq import limits
+
+BATCH_PARTS_MAX: Final = limits.BATCH_TASKS_MAX + limits.BATCH_GROUPS_MAX
+PARTS_MAX: Final = 1 << 31
+DELEGATED_STRICT_GROUP: Final = "=!"
+"""The parameter under which a task receives its returned group if any failed member must fail the task."""
+
+
+class PartRole(enum.IntEnum):
+    """The role of a part. A group that tolerates failed members has the role of its policy instead of STEP."""
+
+    STEP = 0
+    ERROR_HANDLER = 1
+    SKIPS_FAILED = 2
+    KEEPS_FAILED = 3
+
+
+class WorkflowBatch(NamedTuple):
+    """The place of one request in its workflow.
+
+    Attributes:
+        workflow: The ID under which the broker records the workflow. It is the same in all of the workflow's requests.
+        first_number: The number of parts in earlier requests.
+        parts: ``[position, role]`` for each part that this request adds. Positions count its tasks, then its groups.
+        is_last: Whether the request completes the submission.
+        owner: ``[task ID, fence]`` of the attempt that has returned the workflow, or None.
+    """
+
+    workflow: bytes
+    first_number: int
+    parts: list[list[int]]
+    is_last: bool
+    owner: list[Any] | None
+
+
+class RetryCursor(NamedTuple):
+    """The progress of a workflow's retry, which examines the parts from the last one and then restarts them in order.
+
+    Attributes:
+        number: While examining, the parts from this number on are done. While restarting, those before it are.
+    """
+
+    is_restarting: bool
+    number: int

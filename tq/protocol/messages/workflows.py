@@ -1,0 +1,108 @@
+"""Reading, cancelling and retrying a workflow as a whole."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import attrs
+
+from tq import limits
+from tq.model.workflow_parts import PARTS_MAX, PartRole
+from tq.protocol import fields as f
+from tq.protocol.access import OPERATE, READ, SUBMIT, AccessRule
+from tq.protocol.messages.base import (
+    ANY_NODE,
+    LEADER,
+    DurationMs,
+    Flag,
+    Id,
+    Index,
+    Message,
+    Request,
+    Rid,
+    TaskViews,
+)
+
+_NUMBER = f.integer(0, PARTS_MAX)
+_OptionalId = Annotated[bytes | None, f.nullable(f.id16)]
+_RetryCursor = Annotated[list[Any] | None, f.nullable(f.row(f.flag, _NUMBER))]
+
+
+@attrs.frozen
+class GetWorkflow(Request):
+    """A request for one page of the parts of the workflow that ends in ``id``, or that the task ``id`` returns.
+
+    enclosing: select the workflow that has created ``id`` instead. cursor: the cursor from the previous reply.
+    """
+
+    TYPE = 0x53
+    ACCESS = AccessRule(SUBMIT | READ, "reading a workflow")
+    SERVED_BY = ANY_NODE
+    rid: Rid
+    id: Id
+    enclosing: Flag = False
+    cursor: Annotated[int, _NUMBER] = 0
+    min_index: Index = 0
+
+
+@attrs.frozen
+class WorkflowReply(Message):
+    """A page of parts, each as in ``GetReply``.
+
+    roles: each part's ``PartRole``. counts: the page's steps and their members by state, as in a group's view.
+    owner: the task that has returned the workflow, if the caller may see it.
+    """
+
+    TYPE = 0xD3
+    rid: Rid
+    index: Index
+    parts: TaskViews
+    roles: Annotated[list[int], f.array(f.integer(0, max(PartRole)), limits.LIST_TASKS_MAX)]
+    counts: Annotated[dict[str, int], f.plain_map]
+    owner: _OptionalId
+    cursor: Annotated[int | None, f.nullable(_NUMBER)]
+
+
+@attrs.frozen
+class CancelWorkflow(Request):
+    TYPE = 0x54
+    ACCESS = AccessRule(SUBMIT, "cancelling a workflow")
+    SERVED_BY = LEADER
+    rid: Rid
+    id: Id
+    grace_ms: DurationMs
+
+
+@attrs.frozen
+class CancelWorkflowReply(Message):
+    TYPE = 0xD4
+    rid: Rid
+    index: Index
+
+
+@attrs.frozen
+class RetryWorkflow(Request):
+    """A request for one slice of a workflow's retry. See ``WorkflowRetry`` in tq/statemachine/commands/."""
+
+    TYPE = 0x55
+    ACCESS = AccessRule(OPERATE, "retrying a workflow")
+    SERVED_BY = LEADER
+    CREATES_WORK = True
+    rid: Rid
+    operation: Id
+    id: Id
+    delay_ms: DurationMs = 0
+    cursor: _RetryCursor = None
+    owner: Annotated[list[Any] | None, f.nullable(f.row(f.id16, f.integer()))] = None
+
+
+@attrs.frozen
+class RetryWorkflowReply(Message):
+    """cursor: None once the retry is complete. stopping: a task whose end the next slice needs."""
+
+    TYPE = 0xD5
+    rid: Rid
+    index: Index
+    cursor: _RetryCursor
+    stopping: _OptionalId
+    has_restarted: Flag

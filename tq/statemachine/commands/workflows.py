@@ -1,0 +1,62 @@
+"""The commands that record, cancel and retry whole workflows (``workflows/records.py``)."""
+
+from __future__ import annotations
+
+import attrs
+
+from tq import limits
+from tq.statemachine import command_fields as f
+from tq.statemachine.commands.base import Command, Op
+from tq.statemachine.commands.tasks import SubmitScoped
+from tq.statemachine.log_formats import OWNERSHIP_FORMAT
+
+
+@attrs.frozen
+class SubmitParts(SubmitScoped):
+    """A submission that is also recorded as a request of a workflow.
+
+    Attributes:
+        parent: The task for which the submission is retained, as in ``SubmitChildren``, or None.
+        batch: The fields of a ``WorkflowBatch``.
+    """
+
+    OP = Op.SUBMIT_PARTS
+    SINCE = OWNERSHIP_FORMAT
+    preferred_format = OWNERSHIP_FORMAT
+    parent: f.OptionalId = None
+    batch: f.WorkflowBatch = attrs.Factory(lambda: [bytes(limits.ID_BYTES), 0, [], False, None])
+
+
+@attrs.frozen
+class WorkflowCancel(Command):
+    """Cancel the workflow that ends in ``id``, or that the task ``id`` has returned.
+
+    The response is None or an error.
+    """
+
+    OP = Op.WORKFLOW_CANCEL
+    SINCE = OWNERSHIP_FORMAT
+    id: f.Id
+    grace_ms: f.DurationMs
+
+
+@attrs.frozen
+class WorkflowRetry(Command):
+    """Do one slice of a workflow's retry. Repeating ``operation`` returns the same response.
+
+    The response is ``[next cursor or None, ID of a part that must stop first or None, whether a part was restarted]``,
+    or an error.
+
+    Attributes:
+        id: As in ``WorkflowCancel``. With ``owner``, it is the ID under which the workflow is recorded.
+        cursor: The ``RetryCursor`` that the previous slice returned, or None for the first slice.
+        owner: ``[id, fence]`` of an attempt that resumes the workflow which was cancelled with its task, or None.
+    """
+
+    OP = Op.WORKFLOW_RETRY
+    SINCE = OWNERSHIP_FORMAT
+    operation: f.Id
+    id: f.Id
+    delay_ms: f.DurationMs = 0
+    cursor: f.RetryCursor = None
+    owner: f.Lease = None

@@ -1,0 +1,34 @@
+"""Takes the work item of a retry out of the work queue while it waits for a task to stop, or for an order key."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.model import cbor
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import Timer
+from tq.statemachine.workflows import group
+from tq.store import keys
+from tq.store.tables import Table
+
+STOPPING_POLL_MS: Final = 250
+
+
+def park(ctx: ApplyContext, id: bytes, work: list[Any]) -> bool:
+    """Keep the work item of a task or group until ``wake`` is called. Return whether it has replaced another item."""
+    has_replaced = ctx.txn.delete(Table.KEYS, keys.parked_work(id))
+    ctx.txn.put(Table.KEYS, keys.parked_work(id), cbor.dumps(work))
+    return has_replaced
+
+
+def poll(ctx: ApplyContext, id: bytes, work: list[Any]) -> bool:
+    """Park a work item for STOPPING_POLL_MS. The result is that of ``park``."""
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, ctx.time_ms + STOPPING_POLL_MS, id), b"")
+    return park(ctx, id, work)
+
+
+def wake(ctx: ApplyContext, id: bytes) -> None:
+    """Queue the parked work item of a task or group, if it has one."""
+    if (raw := ctx.txn.get(Table.KEYS, keys.parked_work(id))) is not None:
+        ctx.txn.delete(Table.KEYS, keys.parked_work(id))
+        group.queue_work(ctx, cbor.loads(raw))

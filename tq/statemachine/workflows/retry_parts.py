@@ -1,0 +1,153 @@
+"""Restarts the parts of a recorded workflow (``records.py``) that have not completed.
+
+The retry first examines the parts from the last one backwards. It waits for each task that is still stopping, and ends
+the search at the first step that has already used the outcome before it. Failures before that step were tolerated, and
+stay as they are. It then restarts the remaining parts in order, so that each finds its dependency unfinished again.
+
+A client drives the slices of its own retry (``retry_workflow.py``). For a retried owner, the work queue drives them
+while that task is waiting, with no dependency yet and a ``state_value`` of 0. The owner first takes its order key.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from tq import limits
+from tq.model.enums import FINAL_STATES, NO_FAILURE, State
+from tq.model.workflow_parts import RetryCursor
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.limits import key_limits
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.transitions import load
+from tq.statemachine.workflows import (
+    cancel_request,
+    delegation,
+    dependency_edges,
+    group,
+    group_parts,
+    inputs,
+    parked_work,
+    records,
+)
+from tq.statemachine.workflows.group_parts import RetryFunction
+from tq.statemachine.workflows.records import Cancellation, Part, Workflow
+from tq.store import keys
+
+SLICE_PARTS: Final = 200
+
+
+class Progress(NamedTuple):
+    """The outcome of one slice.
+
+    Attributes:
+        cursor: Where the next slice begins, or None if the retry is complete.
+        stopping: The task that must stop before the next slice can make progress, or None.
+    """
+
+    cursor: RetryCursor | None
+    stopping: bytes | None = None
+    has_restarted: bool = False
+    cost: int = 1
+
+
+def advance(
+    ctx: ApplyContext, workflow: Workflow, cursor: RetryCursor | None, delay_ms: int, retry: RetryFunction
+) -> Progress:
+    """Do one slice of a workflow's retry. The first slice has no cursor."""
+    cursor = cursor or RetryCursor(is_restarting=False, number=workflow.part_count)
+    cursor = cursor._replace(number=min(cursor.number, workflow.part_count))
+    if cancel_request.read_oldest(ctx.txn) is not None:  # A cancellation may not have reached all parts yet.
+        return Progress(cursor)
+    if not cursor.is_restarting:
+        cursor, stopping = _examine(ctx, workflow, cursor.number)
+        if not cursor.is_restarting:
+            return Progress(cursor, stopping, cost=SLICE_PARTS)
+    if workflow.cancellation:
+        records.write(ctx.txn, workflow._replace(cancellation=Cancellation.NONE))
+    parts, has_restarted = records.read_parts_from(ctx.txn, workflow.id, cursor.number, SLICE_PARTS), False
+    cost = max(1, limits.GROUP_WORK_COST * len(parts))
+    for part in parts:
+        has_restarted |= restart_part(ctx, workflow, part, delay_ms, retry)
+        if ctx.is_read_budget_spent or part is parts[-1]:
+            is_complete = part is parts[-1] and len(parts) < SLICE_PARTS
+            rest = None if is_complete else RetryCursor(is_restarting=True, number=part.number + 1)
+            return Progress(rest, None, has_restarted, cost)
+    return Progress(None)
+
+
+def _examine(ctx: ApplyContext, workflow: Workflow, below: int) -> tuple[RetryCursor, bytes | None]:
+    """Return the next cursor, and the task that is still stopping or None."""
+    parts = records.read_parts_below(ctx.txn, workflow.id, below, SLICE_PARTS)
+    for part in parts:
+        item = load(ctx, part.id) or group.load(ctx, part.id)
+        if isinstance(item, Task) and item.is_stopping:
+            return RetryCursor(is_restarting=False, number=below), part.id
+        has_passed = item is not None and (
+            item.state is State.COMPLETED or (isinstance(item, Task) and _has_taken_outcome(ctx, item))
+        )
+        # A shared step does not depend on this workflow's earlier steps.
+        if has_passed and not part.is_error_handler and records.is_own_part(ctx.txn, workflow.id, part.id):
+            return RetryCursor(is_restarting=True, number=part.number), None
+        below = part.number
+    is_done = len(parts) < SLICE_PARTS
+    return RetryCursor(is_restarting=is_done, number=0 if is_done else below), None
+
+
+def _has_taken_outcome(ctx: ApplyContext, task: Task) -> bool:
+    if task.state in FINAL_STATES:
+        return dependency_edges.has_used_inputs(ctx.txn, task)
+    return not dependency_edges.has_open_dependencies(ctx.txn, task)
+
+
+def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: int, retry: RetryFunction) -> bool:
+    """Retry a part, and the dependencies outside the workflow that it lacks. Return whether anything was retried."""
+    task = load(ctx, part.id)
+    if task is None:
+        record = group.load(ctx, part.id)
+        return record is not None and group_parts.retry(ctx, record, delay_ms) is None
+    if task.state not in FINAL_STATES or task.state is State.COMPLETED or task.reason in NO_FAILURE:
+        return False
+    if part.is_error_handler:  # A handler runs at most once, so only one that never started is restored.
+        is_restored = not task.fence and dependency_edges.validate_retry(ctx.txn, task, ctx.undo_cache) is None
+        if is_restored:
+            retry(ctx, task, 0)
+        return is_restored
+    ids = delegation.find_incomplete(ctx, part.id, partial(records.is_own_part, ctx.txn, workflow.id)) or []
+    for id in ids:
+        delegation.retry_delegate(ctx, id, delay_ms, retry)
+    return bool(ids)
+
+
+def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction) -> int:
+    """Do the next slice for a retried owner, and finally make it wait for its workflow again. Return the cost."""
+    action, id, cursor, position, delay_ms = work
+    task = load(ctx, id)
+    # A task that has been cancelled since has another state, or another position after a further retry.
+    if (
+        task is None
+        or task.state is not State.WAITING
+        or position != keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    ):
+        return 1
+    if not key_limits.has_order_turn(ctx.txn, task):
+        parked_work.park(ctx, id, work)
+        return 1
+    workflow, progress = records.read_reported(ctx.txn, id), Progress(None)
+    if workflow is not None:
+        progress = advance(ctx, workflow, cursor and RetryCursor(*cursor), delay_ms, retry)
+    if progress.cursor is not None:
+        rest = [action, id, list(progress.cursor), position, delay_ms]
+        if progress.stopping is None:
+            group.queue_work(ctx, rest)
+        else:
+            parked_work.poll(ctx, id, rest)
+        return progress.cost
+    delegated = inputs.read_delegate(ctx.txn, id)
+    assert delegated is not None
+    delegate_id, _parameter = delegated
+    if workflow is None or delegate_id != workflow.last_step:  # Debouncing has replaced the last step.
+        delegation.retry_delegate(ctx, delegate_id, delay_ms, retry)
+    # Restarting a part can have changed the header that was loaded above.
+    delegation.wait_for(ctx, load(ctx, id) or task, delegate_id)
+    return progress.cost

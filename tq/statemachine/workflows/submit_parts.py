@@ -1,0 +1,165 @@
+"""The SUBMIT_PARTS command: an ordinary submission that also adds its parts to a workflow's record (``records.py``)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.errors import Backpressure, InvalidRequest, StaleFence, TqError
+from tq.model.enums import State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
+from tq.model.task_spec import Spec, parse, parse_each
+from tq.model.workflow_parts import PARTS_MAX, PartRole, WorkflowBatch
+from tq.statemachine.access.scoped_submit import submit_scoped
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import SubmitChildren, SubmitParts
+from tq.statemachine.durable import references
+from tq.statemachine.durable.children import submit_children
+from tq.statemachine.tasks import retry_purge
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.transitions import load, must_load
+from tq.statemachine.workflows import group, parked_work, records, repeated_requests, retry_parts, sharing
+from tq.statemachine.workflows.dependencies import mark_parents
+from tq.statemachine.workflows.records import Cancellation, Part, Workflow
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def submit_parts(ctx: ApplyContext, command: SubmitParts) -> object:
+    batch = WorkflowBatch(*command.batch)
+    item_count = len(command.specs) + len(command.groups)
+    if any(position >= item_count for position, _role in batch.parts):
+        return InvalidRequest("a part of the workflow is neither a task nor a group of this request")
+    if batch.owner is not None and (
+        error := validate_owner(ctx, batch.owner) or _restart_keyed_parts(ctx, command, batch)
+    ):
+        return error
+    if (items := repeated_requests.find_items(ctx.txn, batch.workflow, command)) is not None:
+        _record(ctx, command, batch, items)
+        task_count = len(command.specs)
+        return [items[:task_count], items[task_count:]] if command.groups else items
+    response: Any
+    if command.parent is None:
+        response = submit_scoped(ctx, command)
+    else:
+        fields = command.specs, command.atomic, command.queues, command.groups, command.by
+        response = submit_children(ctx, SubmitChildren(*fields, parent=command.parent))
+    if not isinstance(response, TqError):
+        items = [*response[0], *response[1]] if command.groups else response
+        if not any(item and item[SUBMIT_ITEM_ERROR] is not None for item in items):
+            _record(ctx, command, batch, items)
+    return response
+
+
+def validate_owner(ctx: ApplyContext, lease: list[Any]) -> StaleFence | None:
+    """Return an error unless the attempt ``[task ID, fence]`` is running, so that no part escapes a cancellation."""
+    id, fence = lease
+    task = load(ctx, id)
+    if task is None or task.state is not State.RUNNING or task.fence != fence or task.is_cancelling:
+        return StaleFence("cannot submit the returned workflow, because its attempt has ended or is being cancelled")
+    return None
+
+
+def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
+    """Restart the parts that were cancelled with the owner, if a later attempt reuses them through an ID or key.
+
+    This precedes the submission, because their new dependents would otherwise be skipped, or run without them.
+    """
+    assert batch.owner is not None
+    returned = records.list_returned(ctx.txn, must_load(ctx, batch.owner[0]))
+    cancelled = {each.id: each for each in returned if each.cancellation == Cancellation.WITH_OWNER}
+    cancelled.pop(batch.workflow, None)  # The attempt has resumed this one, or the task's retry has restarted it.
+    reused: dict[bytes, Workflow] = {}
+    for spec in parse_each(command.specs) if cancelled else ():
+        task = _find_original(ctx, spec) if isinstance(spec, Spec) else None
+        creator = None if task is None else records.find_creator(ctx.txn, task)
+        if task is not None and creator is not None and creator.id in cancelled:
+            part = sharing.find_outermost(ctx, task)
+            if isinstance(part, Task) and part.is_stopping:
+                message = "a task that this workflow reuses is still stopping after its cancellation. Try again"
+                return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000)
+            is_cancelled = part.state is State.CANCELLED if isinstance(part, Task) else part.is_cancelled
+            if is_cancelled and records.is_own_part(ctx.txn, creator.id, part.id):
+                reused[part.id] = creator
+    for id, creator in reused.items():
+        retry_parts.restart_part(ctx, creator, Part(0, id, PartRole.STEP), 0, retry_purge.retry_task)
+    return None
+
+
+def _find_original(ctx: ApplyContext, spec: Spec) -> Task | None:
+    key = spec.idempotency_key
+    return load(ctx, (key is not None and ctx.txn.get(Table.KEYS, keys.idempotency(key))) or spec.id)
+
+
+def _record(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch, items: list[Any]) -> None:
+    txn, owner = ctx.txn, b"" if batch.owner is None else batch.owner[0]
+    stored = records.read(txn, batch.workflow)
+    workflow = stored or Workflow(batch.workflow, owner, ctx.time_ms)
+    # An older leader may have accepted the first requests without recording them.
+    if workflow.owner != owner or not batch.first_number <= workflow.part_count < PARTS_MAX - len(batch.parts):
+        return
+    workflow = workflow._replace(cancellation=Cancellation.NONE)
+    if owner:
+        workflow = workflow._replace(since_ms=must_load(ctx, owner).started_ms, is_replayed=command.parent == owner)
+    if not workflow.is_submitted:
+        # A request that is sent again lists parts that are already recorded.
+        new_parts = batch.parts[workflow.part_count - batch.first_number :]
+        found = [(*_resolve(ctx, command, position, items[position], owner), role) for position, role in new_parts]
+        if not (stored or owner or any(is_owned for _id, is_owned, _role in found)):
+            return  # Nothing would keep the record. The submission repeats an existing workflow.
+        repeated_requests.save(txn, workflow.id, command, items)
+        workflow = _add_parts(ctx, workflow, found)._replace(is_submitted=batch.is_last)
+        if (
+            batch.is_last
+            and not owner
+            and workflow.last_step
+            and not records.is_own_part(txn, workflow.id, workflow.last_step)
+        ):
+            _mark_shared_last_step(ctx, workflow)
+    records.write(txn, workflow)
+    if owner and stored is None:
+        mark_parents(ctx, [owner])
+        records.add_returned(ctx, workflow)
+
+
+def _resolve(ctx: ApplyContext, command: SubmitParts, position: int, item: Any, owner: bytes) -> tuple[bytes, bool]:
+    """Return the ID of the task or group that a part has resolved to, and whether the workflow owns it."""
+    if not item:  # The task is new and pending.
+        return parse(command.specs[position]).id, True
+    id, submitter = item[SUBMIT_ITEM_ID], owner or command.parent
+    if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
+        return id, True
+    # The submitting task can have created the part before the cluster began to record workflows.
+    existing = records.read_item(ctx.txn, id) if submitter and references.is_child(submitter, id) else None
+    is_unrecorded = existing is not None and existing.member is None and records.find_creator(ctx.txn, existing) is None
+    return id, is_unrecorded and id == _submitted_id(command, position)
+
+
+def _submitted_id(command: SubmitParts, position: int) -> bytes:
+    task_count = len(command.specs)
+    return parse(command.specs[position]).id if position < task_count else command.groups[position - task_count][0]
+
+
+def _add_parts(ctx: ApplyContext, workflow: Workflow, found: list[tuple[bytes, bool, int]]) -> Workflow:
+    owned: dict[bytes, None] = {}
+    last_step = workflow.last_step
+    for number, (id, is_owned, role) in enumerate(found, workflow.part_count):
+        records.add_part(ctx.txn, workflow.id, Part(number, id, role), is_owned=is_owned and id not in owned)
+        owned |= {id: None} if is_owned else {}
+        last_step = last_step if role == PartRole.ERROR_HANDLER else id
+    _exclude_from_bulk_purge(ctx, list(owned))
+    return workflow._replace(
+        part_count=workflow.part_count + len(found), owned_count=workflow.owned_count + len(owned), last_step=last_step
+    )
+
+
+def _mark_shared_last_step(ctx: ApplyContext, workflow: Workflow) -> None:
+    if load(ctx, workflow.last_step) or group.load(ctx, workflow.last_step):
+        ctx.txn.put(Table.KEYS, keys.shared_last_step(workflow.last_step), workflow.id)
+        _exclude_from_bulk_purge(ctx, [workflow.last_step])
+
+
+def _exclude_from_bulk_purge(ctx: ApplyContext, ids: list[bytes]) -> None:
+    """Make the purge of these tasks call ``records.release``, as it does for tasks with dependencies or dependents."""
+    headers = ctx.txn.get_many(Table.TASKS, ids)
+    mark_parents(ctx, [id for id, raw in headers.items() if not t.unpack(id, raw).flags & t.HAS_PARENTS])
