@@ -26,6 +26,7 @@ from tests.simulation.cluster import (
     node_power_loss,
     raft_scenario,
 )
+from tests.simulation.workflows import seeds as workflow_seeds
 
 CRITICAL = 50
 
@@ -76,6 +77,11 @@ def _journal(seed: int) -> int:
     return journal_power_loss.at_every_step(seed, late=seed % 2 == 1)
 
 
+def _workflows(seed: int) -> int:
+    workflow_seeds.check(seed)
+    return 1
+
+
 def kinds() -> list[Kind]:
     return [
         Kind("cluster", "three-broker scenarios", _cluster),
@@ -85,6 +91,7 @@ def kinds() -> list[Kind]:
         Kind("healthy", "scenarios in which healthy tasks must survive", _healthy),
         Kind("node", "power losses of a broker", _node),
         Kind("journal", "power losses of a journal", _journal),
+        Kind("workflows", "workflows with cancellations, failures and retries", _workflows),
     ]
 
 

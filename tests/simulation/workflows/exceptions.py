@@ -1,0 +1,99 @@
+"""The complete list of exceptions to the rules in ``oracle.py``, each with its reason."""
+
+from __future__ import annotations
+
+from tests.simulation.workflows.evaluation import Evaluation, Outcome
+from tests.simulation.workflows.expressions import Call, Chain, Group, Step, calls_in, walk
+from tests.simulation.workflows.history import History
+
+DELIVERY_S = 0.05
+
+
+def precedes_the_cancellation(history: History, call: Call) -> bool:
+    """A cancellation cannot recall an assignment that is on its way to the worker.
+
+    It is also not applied to the children of an awaiting task while that task is ``cancelling``. Without
+    ``wait_for_cleanup``, which edition 2027 sets, it reaches only the children that the task's
+    last attempt has reported.
+    """
+    assert history.cancelled_s is not None
+    waiters = {parent.name for parent in history.parents_of(call) if parent.way == "awaits"}
+    if history.case.edition < 2027 and not waiters.isdisjoint(history.unreported):
+        return True
+    return history.now() <= history.cancelled_s + DELIVERY_S or not waiters.isdisjoint(history.list_stopping())
+
+
+def handles_its_parents_cancellation(history: History, handler: Call) -> bool:
+    """Cancelling a task cancels its workflow's steps, which is a failure that the workflow's error handlers handle.
+
+    Only cancelling the workflow itself also cancels them, through its own handle or through ``app.workflow(id)``.
+    """
+    parents = history.parents_of(handler)
+    is_whole = history.is_cancelled_by_id and parents == [history.case.root] and parents[0].way != "awaits"
+    return bool(parents) and not is_whole
+
+
+def was_never_received(history: History, call: Call) -> bool:
+    """After an attempt that did not report its workflow, the next one receives the parts' failures first.
+
+    Its function may handle them, so only a further retry repairs them.
+    """
+    return any(parent.name in history.unreported for parent in history.parents_of(call))
+
+
+def is_needed_by_another_caller(history: History, call: Call) -> bool:
+    """A shared part runs whenever its other caller needs it."""
+    return call.name in history.shared
+
+
+def may_have_lost_its_outcome(history: History, call: Call) -> bool:
+    """Tasks run at least once, so a run that met a crash or a cancellation may be repeated."""
+    return all(run.is_disturbed for run in history.runs if run.call == call and run.has_succeeded)
+
+
+def may_be_submitted_twice(history: History, call: Call) -> bool:
+    """A plain task's interrupted submission may repeat parts. The earlier copies continue, or they are cancelled.
+
+    Edition 2027 resumes the submission instead, unless a part has failed or was cancelled.
+    """
+    for parent in history.parents_of(call):
+        if parent.way == "returns" and parent.name in history.interrupted:
+            has_failed = any(part.name in history.ever_failed for part in calls_in(parent.body))
+            if history.case.edition < 2027 or history.was_ever_cancelled or has_failed:
+                return True
+    return False
+
+
+def may_fail_on_its_keys(history: History, parent: Call) -> bool:
+    """If such a repeated part has a key, the earlier copy holds that key, and the parent may fail instead."""
+    return any(part.is_deduplicated and may_be_submitted_twice(history, part) for part in calls_in(parent.body))
+
+
+def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> bool:
+    """A retry need not repair a failure that a completed step has tolerated. A running step may still complete."""
+    if any(parent.name in completed_parents for parent in history.parents_of(call)):
+        return True
+    steps = (history.succeeded | {run.call.name for run in history.running}) - history.handlers
+    for evaluation in history.evaluations():
+        if evaluation.outcomes[call.name] is Outcome.FAILED:
+            before = Evaluation(history.case.workflow, {**evaluation.outcomes, call.name: Outcome.UNFINISHED})
+            if steps & (evaluation.reached.keys() - before.reached.keys()):
+                return True
+    return False
+
+
+def is_ambiguous(workflow: Chain) -> bool:
+    """Two forms keep a meaning that plain Python would not give them, so the test does not generate them.
+
+    A group whose result is a member's result follows the outer group's policy, and is a list even if its members were
+    skipped. An error handler that directly follows a tolerant group runs although the failure is tolerated.
+    """
+    for item in walk(workflow):
+        match item:
+            case Step(work=Group(failed="skip" | "keep"), handler=Call()):
+                return True
+            case Group(members=members, failed=policy):
+                for *earlier, last in (member.steps for member in members):
+                    if isinstance(last.work, Group) and (last.work.failed != policy or (earlier and policy != "stop")):
+                        return True
+    return False

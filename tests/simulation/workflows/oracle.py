@@ -1,0 +1,134 @@
+"""What users expect of a workflow, checked against its history. No rule here comes from the broker.
+
+The oracle does not predict timing. Whenever a part starts or the workflow has finished, it evaluates the expression
+with the outcomes that the task functions have had so far, and compares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from tests.simulation.workflows import exceptions
+from tests.simulation.workflows.evaluation import Outcome, format_value
+from tests.simulation.workflows.expressions import Call
+from tests.simulation.workflows.history import History
+
+
+class Violation(NamedTuple):
+    kind: str
+    description: str
+
+    def __str__(self) -> str:
+        return f"{self.kind}: {self.description}"
+
+
+class Oracle:
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._due_handlers: set[str] = set()  # A retry does not recall the handler of an earlier failure.
+        self._was_retried = False
+        self.violations: list[Violation] = []
+
+    def report(self, kind: str, description: str) -> None:
+        self._history.note(f"VIOLATION: {kind}")
+        self.violations.append(Violation(kind, description))
+
+    def check_start(self, call: Call, argument: object) -> None:
+        history, name = self._history, call.name
+        if exceptions.is_needed_by_another_caller(history, call):
+            return
+        role = "handler" if name in history.handlers else "part"
+        expected = self._expected_arguments(call)
+        if (
+            history.was_ever_cancelled
+            and role == "handler"
+            and exceptions.handles_its_parents_cancellation(history, call)
+        ):
+            return
+        if history.cancelled_s is not None and not (expected and exceptions.precedes_the_cancellation(history, call)):
+            delay_s = history.now() - history.cancelled_s
+            self.report(f"late {role}", f"{name} started {delay_s:.1f} s after the cancellation")
+        elif not expected:
+            if role == "part" or not (name in self._due_handlers or exceptions.may_be_submitted_twice(history, call)):
+                self.report(f"unexpected {role}", f"{name} started, although the earlier steps do not lead to it")
+        elif format_value(argument) not in expected:
+            self.report("wrong argument", f"{name} received {format_value(argument)} instead of {_either(expected)}")
+        elif self._is_repeat(call):
+            self.report("repeated part", f"{name} started again after it had completed")
+
+    def check_overlap(self, call: Call) -> None:
+        """Check a part that is running at the same time as the next task with the workflow's order key."""
+        history = self._history
+        may_outlast_its_parent = (
+            call.is_shared
+            or call.name in history.handlers
+            or any(parent.name in history.interrupted for parent in history.parents_of(call))
+        )
+        if history.cancelled_s is None and not may_outlast_its_parent:
+            self.report("overlap", f"{call.name} ran at the same time as the next task with the order key")
+
+    def check_end(self, state: str, result: str | Outcome, error: str = "") -> None:
+        """Check the workflow's state and result when every task has finished."""
+        history = self._history
+        evaluations = history.evaluations(self._parents_with_held_keys())
+        results = {evaluation.result for evaluation in evaluations}
+        due = set.intersection(*(set(evaluation.reached) for evaluation in evaluations))
+        missing = due - history.succeeded - history.failed
+        ending = f"the workflow is {state} with {error or result}"
+        if history.cancelled_s is not None:
+            if state != "cancelled" and result not in results:  # It may have finished while it was stopping.
+                self.report("wrong state", f"{ending} after a cancellation")
+        elif missing:
+            self.report(self._name_omission(missing, result), f"{ending}, and {', '.join(sorted(missing))} did not run")
+        elif result not in results:
+            self.report("wrong result", f"{ending} instead of {_either(results)}")
+
+    def expect_resumption(self, completed_parents: set[str]) -> None:
+        """Expect an undisturbed run from now on, because the workflow is being retried."""
+        history = self._history
+        history.failed = history.failed | self._parents_with_held_keys()
+        for evaluation in history.evaluations():
+            self._due_handlers |= history.handlers & evaluation.reached.keys()
+        history.failed = {
+            name
+            for name in history.failed
+            if exceptions.was_tolerated(history, history.calls[name], completed_parents)
+            or exceptions.was_never_received(history, history.calls[name])
+        }
+        history.unreported = set()
+        self._was_retried, history.cancelled_s = True, None
+
+    def _expected_arguments(self, call: Call) -> set[str]:
+        """Return the arguments with which a call may start now. The set is empty if the call must not start."""
+        history = self._history
+        # A retry does not repair the earlier copy of a part that was submitted twice.
+        failed_copies = {
+            name for name in history.ever_failed if exceptions.may_be_submitted_twice(history, history.calls[name])
+        }
+        evaluations = history.evaluations(failed_copies | self._parents_with_held_keys())
+        return {evaluation.reached[call.name] for evaluation in evaluations if call.name in evaluation.reached}
+
+    def _parents_with_held_keys(self) -> set[str]:
+        history = self._history
+        return {name for name, call in history.calls.items() if exceptions.may_fail_on_its_keys(history, call)}
+
+    def _is_repeat(self, call: Call) -> bool:
+        history = self._history
+        return (
+            call.body is None  # A parent's function may run again, provided that its parts do not.
+            and call.name in history.succeeded
+            and not exceptions.may_have_lost_its_outcome(history, call)
+            and not exceptions.may_be_submitted_twice(history, call)
+        )
+
+    def _name_omission(self, missing: set[str], result: str | Outcome) -> str:
+        if missing <= self._history.handlers:
+            return "missing handler"
+        if result is not Outcome.FAILED:
+            return "incomplete result"
+        return "not resumed" if self._was_retried else "needless failure"
+
+
+def _either(values: Iterable[str | Outcome]) -> str:
+    return " or ".join(sorted(value.value if isinstance(value, Outcome) else value for value in values))

@@ -1,0 +1,52 @@
+"""Some random workflows, and tests of their oracle. ``python -m tests.simulation.workflows`` runs more."""
+
+import pytest
+
+from tests.simulation.workflows.cases import Action, Case
+from tests.simulation.workflows.evaluation import Evaluation, Outcome
+from tests.simulation.workflows.expressions import Call, Chain, Group, Step, chain_of
+from tests.simulation.workflows.scenario import play
+from tests.simulation.workflows.seeds import check
+from tests.simulation.workflows.shrinking import shrink
+from tq import WorkflowHandle
+
+SEEDS_PER_TEST = 10
+
+
+def chord(policy="stop", failures=0):
+    members = (chain_of(Call("a", failures=failures)), chain_of(Call("b", seconds=2)))
+    return Chain((Step(Group(members, policy)), Step(Call("c"))))
+
+
+@pytest.mark.parametrize("first_seed", range(0, 100, SEEDS_PER_TEST))
+def test_random_workflows_behave_like_plain_python(first_seed):
+    for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+        check(seed)
+
+
+@pytest.mark.parametrize(
+    ("policy", "result"), [("stop", Outcome.FAILED), ("skip", "c([b])"), ("keep", "c([error, b])")]
+)
+def test_evaluation_applies_the_failure_policy(policy, result):
+    outcomes = {"a": Outcome.FAILED, "b": Outcome.SUCCEEDED, "c": Outcome.SUCCEEDED}
+    assert Evaluation(chord(policy), outcomes).result == result
+
+
+@pytest.mark.parametrize(
+    ("method", "case", "kind"),
+    [
+        ("cancel", Case(chord(), (Action("cancel", 0.3),)), "late part"),
+        ("retry", Case(chord(failures=1)), "not resumed"),
+    ],
+)
+def test_oracle_detects_a_method_that_does_nothing(monkeypatch, method, case, kind):
+    assert play(case).violation is None
+    monkeypatch.setattr(WorkflowHandle, method, lambda self: None)
+    assert play(case).violation.kind == kind
+
+
+def test_shrinking_keeps_only_the_cause(monkeypatch):
+    monkeypatch.setattr(WorkflowHandle, "retry", lambda self: None)
+    case = Case(chord(failures=1), (Action("crash the parents' worker"),), edition=2026)
+    minimal, _report = shrink(case, play(case))
+    assert minimal == Case(Chain((Step(Call("a", failures=1)),)))
