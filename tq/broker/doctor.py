@@ -201,7 +201,7 @@ def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding
         return Finding("syncs", text)
     text += (
         f", which is too slow for the election timeout of {election_ms} ms. Check whether this machine is short of "
-        "CPU time, and then whether the disk is slow or busy"
+        "CPU time. If it is not, the node needs a faster disk or one that is less busy"
     )
     return Finding("syncs", text, is_problem=True)
 
