@@ -49,6 +49,7 @@ nav:
       - docs/integrations/outbox.md
       - docs/integrations/pydantic-ai.md
   - Recipes:
+      - docs/recipes/imports.md
       - docs/recipes/language-models.md
       - docs/recipes/heavy-tasks.md
       - docs/recipes/multi-tenant.md

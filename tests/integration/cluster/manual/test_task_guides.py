@@ -21,6 +21,7 @@ from tests.integration.cluster.processes import ROOT, Sandbox
         "guides/limits",
         "reference/limits",
         "guides/workflows",
+        "recipes/imports",
         "recipes/request-ids",
         "operations/encryption",
     ],
