@@ -10,6 +10,7 @@ import pytest
 import tq
 from tests.unit.worker.rig import CoreRig, only_message
 from tq import App, Finished, Retry, Snooze, group
+from tq.broker.leader.leadership import Leadership
 from tq.errors import BrokerUnavailable, ConfigError, NotLeader, Unsupported
 from tq.protocol import messages as m
 from tq.testing import cluster, memory_broker
@@ -197,6 +198,21 @@ def test_burst_runs_ready_work_and_counts_the_rest(name: str, monkeypatch: pytes
         case.submit()
         assert run_burst(broker) == NOTHING | case.remaining
         assert sorted(ran) == case.ran
+
+
+@pytest.mark.parametrize("name", ["hook", "compensation"])
+def test_burst_waits_for_a_leader_that_is_behind(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with memory_broker() as broker:
+        core = broker.run(app).core
+        core.burst = Burst()
+        with monkeypatch.context() as patch:
+            patch.setattr(Leadership, "run_once", lambda _self: None)
+            patch.setattr(Leadership, "wait_ms", lambda _self: 1_000)
+            CASES[name].submit()
+            broker.advance(5)
+            assert core.state is WorkerState.RUNNING
+        broker.advance(5)
+        assert (core.burst.remaining, sorted(ran)) == (NOTHING, CASES[name].ran)
 
 
 def test_burst_continues_through_a_failover() -> None:
