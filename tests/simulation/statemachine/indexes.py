@@ -296,6 +296,12 @@ def check_groups(txn: ReadTxn, model: Model) -> None:
             expected.open or 0,
         )
         rows_ = [row[1:] for row in group.read_members(txn, id, b"", 1_000)]
+        if expected.original is not None:
+            original = model.groups.groups[expected.original]
+            calls = expected.calls + [call for call in original.calls if id in call.mirrors]
+            assert rows_ == [(call.id, call.is_step, True) for call in calls]
+            assert (actual.original, actual.counts) == (original.id, stored[original.id].counts)
+            continue
         assert rows_ == [(call.id, call.is_step, call.is_alias) for call in expected.calls]
         assert (actual.member_rows, actual.placeholder_rows) == (len(expected.rows), len(rows_) - len(expected.rows))
         counts = [0] * group_record.COLUMNS

@@ -559,12 +559,14 @@ class Model:
         existing = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
         keyed = None if spec.idempotency_key is None else self.idempotency.get(spec.idempotency_key)
         if existing is not None:
+            spec = spec if existing.submitted is None else self.groups.in_order_of(existing.submitted, spec)
             is_same = existing.submitted == spec or is_same_promise(existing.submitted, spec)
             if keyed not in (None, spec.id) or not is_same:
                 return [SubmitOutcome.CONFLICT, existing.state, spec.id, Conflict("")]
             return [SubmitOutcome.DUPLICATE, existing.state, spec.id, None]
         if keyed is not None:
             first = self.tasks.get(keyed) or self.tombstones[keyed]
+            spec = self.groups.in_order_of(first.submitted, spec)
             if first.submitted._replace(id=spec.id) != spec and not is_same_promise(first.submitted, spec):
                 return [SubmitOutcome.CONFLICT, first.state, keyed, Conflict("")]
             return [SubmitOutcome.DUPLICATE, first.state, keyed, None]
@@ -1146,7 +1148,9 @@ class Model:
         elif kind is Timer.GROUP_OPEN:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
-            entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
+            entries = [
+                (g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES and not g.original
+            ]
         elif kind in (
             Timer.KEY_LIMIT,
             Timer.KEYS_SET,
@@ -1308,6 +1312,7 @@ class Model:
 
     def purge(self, id: bytes) -> list[Any]:
         if id in self.groups.groups:
+            id = self.groups.original_of(id)
             group = self.groups.groups[id]
             if group.state in FINAL_STATES and (self.inputs.is_result_needed(id) or self.inputs.is_owned(id)):
                 return [group.state, InvalidState("")]

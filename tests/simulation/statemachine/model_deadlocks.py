@@ -43,6 +43,8 @@ def _blockers(model: Model, id: bytes) -> set[bytes]:
 
 
 def _awaited(model: Model, id: bytes) -> set[bytes]:
+    if (original := model.groups.original_of(id)) != id:
+        return {original}
     if id in model.groups.groups:
         return {member.id for member in model.groups.groups[id].rows}
     task = model.tasks[id]

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
+    from tq.model.task_spec import Spec
 
 NO_FAILURE = ("unneeded", "replaced")
 
@@ -32,6 +35,7 @@ class Call:
     is_step: bool
     is_alias: bool
     call_id: bytes  # The call's own ID, if different
+    mirrors: tuple[bytes, ...] = ()  # The group's mirrors when the call was added, which list it too
 
 
 @dataclass
@@ -53,6 +57,7 @@ class Group:
     has_children: bool = False
     ended: int = 0
     queues: set[str] = field(default_factory=set)  # The queues of all past and nested members
+    original: bytes | None = None  # The group whose members this one lists in another order
 
     @property
     def rows(self) -> list[Member]:
@@ -65,10 +70,29 @@ class Groups:
         self.groups: dict[bytes, Group] = {}
         self.work_queue: list[tuple[str, bytes, list[bytes], Any]] = []
         self.new: set[bytes] = set()  # IDs in the submission being validated
+        self.submission: GroupSubmission | None = None
 
     def group_of(self, id: bytes) -> Group | None:
         matches = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
         return matches[0] if matches else None
+
+    def original_of(self, id: bytes) -> bytes:
+        return (id in self.groups and self.groups[id].original) or id
+
+    def mirrors_of(self, id: bytes) -> list[Group]:
+        return [group for group in self.groups.values() if group.original == id]
+
+    def with_mirrors(self, id: bytes) -> list[bytes]:
+        return [id, *[mirror.id for mirror in self.mirrors_of(id)]]
+
+    def in_order_of(self, first: Spec, spec: Spec) -> Spec:
+        """Return ``spec`` with each shared group among its dependencies in the order that ``first`` has used."""
+        if self.submission is None or first.depends_on == spec.depends_on:
+            return spec
+        used = {self.original_of(id): id for id, _on in first.depends_on}
+        same = {id: used.get(self.submission.original_of(id), id) for id, _on in spec.depends_on}
+        edges = tuple(sorted({(same[id], on) for id, on in spec.depends_on}))
+        return spec._replace(depends_on=edges, inputs=tuple((same.get(id, id), to) for id, to in spec.inputs))
 
     def state_of(self, member: Member) -> tuple[State, str | None]:
         if member.purged_as is not None:
@@ -98,9 +122,10 @@ class Groups:
     def submit(self, command: c.SubmitGroups) -> list[list[Any]]:
         model = self.model
         before = model.snapshot()
-        judging = GroupSubmission(self, command)
+        judging = self.submission = GroupSubmission(self, command)
         items = model.validate_batch(command.specs, judging)
         self.new.clear()
+        self.submission = None
         if any(item and item[0] not in (0, 1) for item in [*items, *judging.items]):
             model.restore(before)
             return [model.reject_batch(items), model.reject_batch(judging.items)]
@@ -132,7 +157,7 @@ class Groups:
     def settle(self) -> None:
         while True:
             for _, group in sorted(self.groups.items()):
-                if self.derive_state(group) is not group.state:
+                if group.original is None and self.derive_state(group) is not group.state:
                     self.change(group, self.derive_state(group))
                     break
                 if group.is_purging and group.state in FINAL_STATES and not group.calls:
@@ -159,11 +184,18 @@ class Groups:
             group.timer_ms = model.time + model.retention.keep_ms(group)
             if group.has_children:
                 model.edges.notifications.append(("ended", group.id, state, group.reason, model.edges.next_position()))
+        for mirror in self.mirrors_of(group.id):
+            mirror.alone, mirror.abandoned, mirror.queues = group.alone, group.abandoned, group.queues
+            self.change(mirror, state)
+            mirror.timer_ms = None
 
     def delete(self, group: Group) -> None:
         from tests.simulation.statemachine.model import Tombstone
 
         self.on_member_purged(group.id, group.state, group.reason)
+        for mirror in self.mirrors_of(group.id):
+            mirror.calls = []
+            self.delete(mirror)
         del self.groups[group.id]
         until = self.model.time + self.model.cluster_settings.tombstone_keep_ms
         self.model.tombstones[group.id] = Tombstone(None, group.state, until, group.reason, group.name)
@@ -196,6 +228,7 @@ class Groups:
     # ---- all members -------------------------------------------------------------------------------
 
     def cancel(self, group: Group, grace: int) -> list[Any]:
+        group = self.groups[self.original_of(group.id)]
         if group.state not in FINAL_STATES:
             if group.open is not None:
                 group.open = group.timer_ms = None
@@ -204,6 +237,7 @@ class Groups:
         return [group.state, None]
 
     def retry(self, group: Group, delay: int, alone: bool) -> list[Any]:
+        group = self.groups[self.original_of(group.id)]
         if group.state is State.COMPLETED or (group.state is State.RUNNING and not self.has_failed(group)):
             return [group.state, InvalidState("")]
         group.retries += 1
@@ -258,6 +292,7 @@ class GroupSubmission:
         self.items: list[Any] = [None] * len(command.groups)
         self.plans: dict[bytes, tuple[Group | None, list[Member]]] = {}
         self.calls: dict[bytes, list[Call]] = {}
+        self.mirrors: dict[bytes, Group] = {}
         self.named: dict[bytes, list[bytes]] = {}
         self.extended_groups: set[bytes] = set()
         self.before = set(self.model.tasks)
@@ -300,7 +335,7 @@ class GroupSubmission:
         from tests.simulation.statemachine.model import ParentRejected
 
         model = self.model
-        _, name, _, _, steps = self.command.groups[self.position(id)]
+        _, name, open_ms, _, steps = self.command.groups[self.position(id)]
         if any(became.get(named, b"") is None for named in self.named[id]):
             raise ParentRejected("")
         members = {named: self._resolve_member(named, became) for named in self.named[id]}
@@ -323,7 +358,7 @@ class GroupSubmission:
         group_ids: set[bytes] = set()
         known: list[bytes] = []
         for named, meant in members.items():
-            home = self._check_membership(meant, named, group)
+            home = self._check_membership(self.original_of(meant), named, group)
             if home is None:
                 if meant not in [member.id for member in new]:
                     new.append(Member(meant, named in steps))
@@ -333,10 +368,11 @@ class GroupSubmission:
                 known.append(named)
         if group_ids:
             other = self.groups.groups.get(min(group_ids))
-            size = len(set(members.values()))
+            size = len({self.original_of(meant) for meant in members.values()})
             if other is None or len(group_ids) > 1 or new or other.name != name or len(other.rows) != size:
                 raise Conflict("")
-            return SubmitOutcome.DUPLICATE, other.state, other.id
+            calls = [Call(meant, named in steps, True, b"") for named, meant in members.items()]
+            return SubmitOutcome.DUPLICATE, other.state, self._order(other, calls, is_open=open_ms is not None)
         if name is None and group is not None and (new or not self._has_row_for(group, self.named[id])):
             known = [named for named in known if named == members[named]]
         calls = self.calls[id] = []
@@ -351,6 +387,32 @@ class GroupSubmission:
             self.groups.new.add(id)
             return SubmitOutcome.CREATED, State.RUNNING, id
         return SubmitOutcome.DUPLICATE, group.state, id
+
+    def original_of(self, id: bytes) -> bytes:
+        return self.mirrors[id].original if id in self.mirrors else self.groups.original_of(id)
+
+    def _order(self, other: Group, calls: list[Call], *, is_open: bool) -> bytes:
+        """Return the group that has the members of ``other`` in the order of ``calls``."""
+        wanted, stored = (
+            [self.replacements.get(call.id, call.id) for call in each if not call.is_step]
+            for each in (calls, other.calls)
+        )
+        if wanted == stored:
+            return other.id
+        order = b"".join([other.id, *[call.id for call in calls if not call.is_step]])
+        id = other.id[:6] + blake2b(order, digest_size=10).digest()
+        known = [one.id for one in [*self.groups.groups.values(), *self.mirrors.values()] if one.original == other.id]
+        if id in known and not is_open:
+            return id
+        has_other_results = set(map(self.original_of, wanted)) != set(map(self.original_of, stored))
+        if is_open or other.open is not None or has_other_results or len(known) >= limits.GROUP_ORDERS_MAX:
+            raise Conflict("")
+        if id in self.model.tombstones:
+            raise Conflict("")
+        self.mirrors[id] = Group(id, other.name, None, other.created, other.state, other.reason, calls=calls)
+        self.mirrors[id].original, self.mirrors[id].ended, self.mirrors[id].queues = other.id, other.ended, other.queues
+        self.groups.new.add(id)
+        return id
 
     @staticmethod
     def _has_row_for(group: Group, named: list[bytes]) -> bool:
@@ -410,11 +472,11 @@ class GroupSubmission:
             if more == above:
                 break
             above = more
-        for id in above:
+        for id in map(self.original_of, above):
             task, other = self.model.tasks.get(id), self.groups.groups.get(id)
             if self._is_new(id) or self._waits_for(group, id):
                 continue
-            if other is not None and other.state is not State.COMPLETED:
+            if other is not None and other.state is not State.COMPLETED and not self._is_within(other, group):
                 raise InvalidRequest("")
             if task is not None and self._may_wait(task) and self.groups.group_of(id) is not group:
                 raise InvalidRequest("")
@@ -439,8 +501,8 @@ class GroupSubmission:
         adder = None if self.command.by is None else self.model.tasks.get(self.command.by[0])
         return adder is not None and self._is_within(adder, group)
 
-    def _is_within(self, task: Task, group: Group) -> bool:
-        home = self.groups.group_of(task.spec.id)
+    def _is_within(self, item: Task | Group, group: Group) -> bool:
+        home = self.groups.group_of(item.id)
         while home is not None and home is not group:
             home = self.groups.group_of(home.id)
         return home is group
@@ -454,6 +516,7 @@ class GroupSubmission:
 
     def write(self) -> None:
         model = self.model
+        self.groups.groups |= self.mirrors
         for id, (group, new) in self.plans.items():
             _, name, open_ms, _, _ = self.command.groups[self.position(id)]
             if group is None:
@@ -467,4 +530,6 @@ class GroupSubmission:
             while outer is not None:
                 outer.queues |= self._queues(id)
                 outer = self.groups.group_of(outer.id)
+            for call in self.calls[id]:
+                call.mirrors = tuple(mirror.id for mirror in self.groups.mirrors_of(id))
             group.calls += self.calls[id]

@@ -27,7 +27,7 @@ class Inputs:
         return self._is_reserved(id) or any(
             _needs_inputs(task) and (is_completed or task.state is not State.SKIPPED)
             for task in self.model.tasks.values()
-            if any(id == parent for parent, _ in task.spec.inputs)
+            if any(self.model.groups.original_of(parent) == id for parent, _ in task.spec.inputs)
         )
 
     def _is_reserved(self, id: bytes) -> bool:
@@ -39,7 +39,8 @@ class Inputs:
         return self.is_owned(id) or (home is not None and self.has_durable_owner(home.id))
 
     def is_owned(self, id: bytes) -> bool:
-        return any(self.model.references.blocks_purge(task, id) for task in self.model.tasks.values())
+        ids = self.model.groups.with_mirrors(id)
+        return any(self.model.references.blocks_purge(task, one) for task in self.model.tasks.values() for one in ids)
 
     def has_consumer(self, id: bytes) -> bool:
         """Return whether another task may still need this task's result."""
@@ -53,7 +54,7 @@ class Inputs:
         return any(self._is_result_gone(id) for id, _ in spec.inputs if id not in self.model.groups.new)
 
     def _is_result_gone(self, id: bytes) -> bool:
-        task, group = self.model.tasks.get(id), self.model.groups.groups.get(id)
+        task, group = self.model.tasks.get(id), self.model.groups.groups.get(self.model.groups.original_of(id))
         if task is not None:
             return task.state is State.COMPLETED and task.result is None
         return group is None or len(group.rows) < len(group.members)

@@ -90,7 +90,7 @@ class Retention:
         model = self.model
         referrers = {task.id for task in model.tasks.values() if model.references.retains(task, id)}
         if id in model.groups.groups:
-            referrers.add(self._group_owner(id))
+            referrers |= {self._group_owner(id), *model.groups.with_mirrors(model.groups.original_of(id))}
         elif id in model.tasks and model.tasks[id].spec.kept_for in model.groups.groups:
             referrers.add(model.tasks[id].spec.kept_for)
         referrers |= {task.id for task in model.tasks.values() if task.watched == id}

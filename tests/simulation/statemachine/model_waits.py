@@ -88,11 +88,13 @@ class Waits:
 
     def cancel_if_orphaned(self, id: bytes, since: int, grace: int, owner: bytes | None = None) -> None:
         model = self.model
-        item = model.edges.item(id)
-        if item is None or item.state in FINAL_STATES or item.created < since or model.groups.group_of(id) is not None:
+        ids = set(model.groups.with_mirrors(model.groups.original_of(id)))
+        item = model.edges.item(model.groups.original_of(id))
+        if item is None or item.state in FINAL_STATES or item.created < since or model.groups.group_of(item.id):
             return
         for other in model.tasks.values():
-            if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
+            awaited = other.wake_ids | {parent for parent, on in other.unresolved_edges if on != 1}
+            if other.state is State.WAITING and ids & awaited:
                 return
         if owner in model.tasks:
             is_ending = model.tasks[owner].state in FINAL_STATES or model.tasks[owner].reason == "cleanup"

@@ -113,15 +113,16 @@ class GroupCommandGenerator:
         return command
 
     def again(self) -> c.Command:
-        """Resend a recent submission, unchanged or with new IDs."""
+        """Resend a recent submission, unchanged or with new IDs and possibly in another order."""
         if not self.sent:
             return self.submit()
         command = self.random.choice(self.sent[-10:])
         if self.one_in(2):
             return command
         new = {row[0]: self.new_id("g") for row in command.groups if row[1] is not None}
+        step = self.random.choice([1, -1, -1])  # The order of the members
         rows = [
-            [new.get(id, id), name, ms, [new.get(m, m) for m in members], steps]
+            [new.get(id, id), name, ms, [new.get(m, m) for m in members[::step]], steps]
             for id, name, ms, members, steps in command.groups
         ]
         return c.SubmitGroups(command.specs, rows, command.by)
@@ -161,6 +162,7 @@ class GroupCommandGenerator:
         makes = [
             self.submit,
             self.grow,
+            self.again,
             self.again,
             self.claim,
             self.claim,

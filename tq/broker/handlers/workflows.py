@@ -29,7 +29,7 @@ from tq.statemachine import commands
 from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import queries, workflow_view
-from tq.statemachine.workflows import lookup, records
+from tq.statemachine.workflows import lookup, mirrors, records
 from tq.statemachine.workflows.records import Part
 
 CHECKED_PARTS_MAX: Final = 10_000
@@ -65,6 +65,8 @@ class WorkflowHandlers:
             parts = records.read_parts_from(txn, workflow.id, message.cursor, workflow_view.PAGE_PARTS)
         cursor = parts[-1].number + 1 if len(parts) == workflow_view.PAGE_PARTS else None
         parts = [part for part in parts if records.read_item(txn, part.id) is not None]
+        original_id = mirrors.find_original_id(txn, message.id)  # A mirror's caller gets the results in its own order.
+        parts = [part._replace(id=message.id) if part.id == original_id else part for part in parts]
         if not all(is_visible(part.id) for part in parts):
             raise _hidden_parts_error(message.id)
         views = [self._prepare_task(requester, queries.get_task(txn, part.id, 0)) for part in parts]

@@ -25,6 +25,9 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
     prefix = keys.group(b"")
     for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
         record = group_record.Group.unpack(key[keys.GROUP_ID], raw)
+        yield from _check_mirroring(txn, record)
+        if record.original:
+            continue
         # A task can appear in a group several times. Its later appearances (aliases) are not counted.
         members = [row for row in group.read_members(txn, record.id, b"", SCAN_LIMIT) if not row.is_alias]
         counted = Counter(
@@ -52,6 +55,19 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
                 record.id.hex(),
                 f"the group is {record.state.name.lower()}, but its member counts are {dict(counted)}",
             )
+
+
+def _check_mirroring(txn: ReadTxn, record: group_record.Group) -> Iterator[Violation]:
+    """Check that a mirror and its original refer to each other, and have the same state, counts and queues."""
+    for id in record.mirrors:
+        if (mirror := group.read(txn, id)) is None or mirror.original != record.id:
+            yield Violation("group", record.id.hex(), f"the listed group {id.hex()} is not its mirror")
+    if record.original:
+        original = group.read(txn, record.original)
+        if original is None or record.id not in original.mirrors:
+            yield Violation("group", record.id.hex(), "the mirror's original does not list it")
+        elif (record.state, record.counts, record.queues) != (original.state, original.counts, original.queues):
+            yield Violation("group", record.id.hex(), f"the mirror is {record}, but its original is {original}")
 
 
 def _find_counter(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:

@@ -20,7 +20,7 @@ from tq.statemachine.salvage.rows import (
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views import queries
-from tq.statemachine.workflows import group
+from tq.statemachine.workflows import group, mirrors
 from tq.statemachine.workflows.group_record import COLUMNS, STEP_ENDED, STEP_UNFINISHED, UNFINISHED_STATES, Group
 from tq.store import keys
 from tq.store.tables import Table
@@ -45,7 +45,10 @@ def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
     lost = {id: _make_placeholder(txn, id, counts[id]) for id in [*counts, *timed] if id not in groups}
     losses.affected |= dict.fromkeys(lost, "group record")
     groups |= lost
+    mirrored = _relink_mirrors(txn, groups)
     for record in groups.values():
+        if record.original:
+            continue
         row_count = 0
         for position, raw in read_suffixes(txn, keys.members(record.id)):
             row_count += 1
@@ -59,9 +62,32 @@ def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
             losses.affected[record.id] = "list of members"
         record.member_rows = counts[record.id].total()
         record.placeholder_rows = row_count - record.member_rows
+    for mirror in mirrored:
+        mirrors.copy_state(groups[mirror.original], mirror)
     txn.put_many(Table.KEYS, [(keys.group(id), record.pack()) for id, record in groups.items()])
     replace_timers(txn, Timer.GROUP_OPEN, {id: record.timer_ms for id, record in groups.items() if record.open_ms})
     replace_timers(txn, Timer.GROUP_KEPT, {id: record.timer_ms for id, record in groups.items() if not record.open_ms})
+
+
+def _relink_mirrors(txn: Txn, groups: dict[bytes, Group]) -> list[Group]:
+    """Return the intact mirrors. One that has lost a position or its original becomes a group without members."""
+    for record in groups.values():
+        for id in record.mirrors:
+            if id not in groups:  # A later submission can create this mirror again, and must not find old positions.
+                txn.delete_many(Table.KEYS, [key for key, _row in scan(txn, Table.KEYS, keys.members(id))])
+        record.mirrors = []
+    intact = []
+    for record in groups.values():
+        if not record.original:
+            continue
+        row_count = sum(1 for _row in read_suffixes(txn, keys.members(record.id)))
+        if record.original in groups and row_count == record.placeholder_rows:
+            groups[record.original].mirrors.append(record.id)
+            intact.append(record)
+        else:  # The timer abandons an unfinished group, and purges a finished one.
+            record.original, record.pending_retries, record.timer_ms = b"", 0, queries.log_time_ms(txn)
+            record.open_ms = limits.MINUTE_MS if record.state is State.RUNNING else 0
+    return intact
 
 
 def _make_placeholder(txn: ReadTxn, id: bytes, counts: Counter[int]) -> Group:

@@ -21,7 +21,16 @@ from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks import cancel
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
-from tq.statemachine.workflows import cancel_request, dependency_edges, group, group_parts, lookup, records, sharing
+from tq.statemachine.workflows import (
+    cancel_request,
+    dependency_edges,
+    group,
+    group_parts,
+    lookup,
+    mirrors,
+    records,
+    sharing,
+)
 from tq.statemachine.workflows.cancel_request import CancelRequest
 from tq.statemachine.workflows.group_record import Group
 from tq.statemachine.workflows.records import Workflow
@@ -73,7 +82,7 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
     for part in parts:
         if ctx.is_read_budget_spent:
             return budget, [action, workflow_id, after, below, fields]
-        item = load(ctx, part.id) or group.load(ctx, part.id)
+        item = load(ctx, part.id) or mirrors.load_original(ctx, part.id)
         if item is not None and item.state not in FINAL_STATES:
             is_cancelled = request.is_direct and part.id == workflow.last_step
             if not is_cancelled and _may_cancel(ctx, workflow, item):

@@ -59,6 +59,8 @@ class DeadlockDetector:
                 self.order_key_holders[item.limits.order] = current
             if item.member is not None:
                 remaining.append(item.member.group)
+            if isinstance(item, Group):
+                remaining += item.mirrors
             remaining += [child.id for child in dependency_edges.iter_children(txn, current, VISITS_MAX)]
             if (parent := awaited_children.find_parent(txn, current)) is not None:
                 _state, reason = dependency_edges.read_state(txn, parent)

@@ -19,7 +19,7 @@ from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_RETRIED, load, notify_children
-from tq.statemachine.workflows import dependencies, dependency_edges, group, parked_work, records, sharing
+from tq.statemachine.workflows import dependencies, dependency_edges, group, mirrors, parked_work, records, sharing
 from tq.statemachine.workflows.dependency_edges import SkipCause
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
@@ -31,13 +31,16 @@ RetryFunction = Callable[[ApplyContext, Task, int], None]
 
 def cancel(ctx: ApplyContext, record: Group, grace_ms: int, action: int = group.CANCEL) -> None:
     """Cancel any group. If its workflow was still being submitted, a retry opens it for the remaining members."""
+    record = mirrors.to_original(ctx, record)
     if record.open_ms and records.is_recorded(ctx, record):
         ctx.txn.put(Table.KEYS, keys.reopening(record.id), keys.pack_u64(record.open_ms))
     group.cancel(ctx, record, grace_ms, action)
+    mirrors.follow(ctx, record)
 
 
 def retry(ctx: ApplyContext, record: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
     """Queue the retry of any group, or return an error if it has nothing to retry. See ``group.retry``."""
+    record = mirrors.to_original(ctx, record)
     if is_alone or not records.is_recorded(ctx, record):
         return group.retry(ctx, record, delay_ms, is_alone=is_alone)
     is_stopping = record.is_cancelled and record.state is State.RUNNING
@@ -47,6 +50,7 @@ def retry(ctx: ApplyContext, record: Group, delay_ms: int, *, is_alone: bool = F
     if is_stopping:
         record.is_cancelled = False
         notify_children(ctx, record, PARENT_RETRIED)
+        mirrors.follow(ctx, record)
     elif record.state in FINAL_STATES:
         resume(ctx, record)
     if (open_ms := ctx.txn.get(Table.KEYS, keys.reopening(record.id))) is not None:
@@ -75,6 +79,7 @@ def resume(ctx: ApplyContext, record: Group) -> None:
     # A group's children are the tasks that depend on it, not its members.
     if record.has_children and not record.is_retried_alone:
         notify_children(ctx, record, PARENT_RETRIED)
+    mirrors.follow(ctx, record)
 
 
 def is_superseded(ctx: ApplyContext, id: bytes, action: int) -> bool:

@@ -31,6 +31,8 @@ class Group:
             caller of a retry waits for the new outcome.
         queues: The queues of its members, including nested ones.
         placeholder_rows: The number of positions held by aliases and purged members.
+        original: The group whose members this one lists in another order (``mirrors.py``), or empty.
+        mirrors: The groups whose ``original`` is this one.
         is_retried_alone: In this entry, resuming the group does not restore the tasks skipped because of it.
         is_dirty: The group's state must be derived again.
     """
@@ -53,6 +55,8 @@ class Group:
     counts: list[int] = attrs.field(factory=lambda: [0] * COLUMNS)
     queues: list[str] = attrs.field(factory=list)
     placeholder_rows: int = 0
+    original: bytes = b""
+    mirrors: list[bytes] = attrs.field(factory=list)
     member: Membership | None = None
     is_retried_alone: bool = False
     is_dirty: bool = False
@@ -64,8 +68,11 @@ class Group:
         last only for one log entry.
         """
         fields = attrs.astuple(self, recurse=False)
-        _id, name, created, state, reason, *rest, placeholder_rows, member, _is_retried_alone, _is_dirty = fields
-        rest += [placeholder_rows] if placeholder_rows else []  # Omitted when zero, to match the rows of older formats.
+        _id, name, created, state, reason, *rest, member, _is_retried_alone, _is_dirty = fields
+        for later_field in (self.mirrors, self.original, self.placeholder_rows):
+            if later_field:
+                break
+            rest.pop()  # Empty fields at the end are omitted, to match the rows of older formats.
         return cbor.dumps([name, created, int(state), int(reason), *rest, None if member is None else member.pack()])
 
     @classmethod
@@ -76,6 +83,11 @@ class Group:
         group.state = State(group.state)
         group.member = None if member is None else Membership(*Membership.PACKED.unpack(member))
         return group
+
+    @property
+    def all_ids(self) -> list[bytes]:
+        """The IDs under which tasks can wait for this group: its own, and those of its mirrors."""
+        return [self.id, *self.mirrors]
 
     @property
     def total(self) -> int:

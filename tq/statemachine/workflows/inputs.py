@@ -34,6 +34,7 @@ from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group, records
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -99,6 +100,8 @@ def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
     raw = txn.get(Table.TASKS, parent)
     if raw is None:
         parent_group = group.read(txn, parent)
+        if parent_group is not None and parent_group.original:
+            return is_result_gone(txn, parent_group.original)
         return parent_group is None or parent_group.member_rows < sum(parent_group.counts)
     return t.state_of(raw) is State.COMPLETED and txn.get(Table.RESULTS, parent) is None
 
@@ -188,9 +191,14 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
     member = task.member
     while blocker is None and member is not None:
         outer = group.read(txn, member.group)
-        blocker = None if outer is None else find_direct_blocker(txn, outer.id, outer.state)
+        blocker = None if outer is None else find_group_blocker(txn, outer)
         member = None if outer is None else outer.member
     return blocker
+
+
+def find_group_blocker(txn: ReadTxn, record: Group) -> bytes | None:
+    """Return the ID of a task that needs a finished group or one of its mirrors, or None."""
+    return next(filter(None, (find_direct_blocker(txn, id, record.state) for id in record.all_ids)), None)
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:

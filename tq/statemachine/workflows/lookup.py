@@ -30,6 +30,8 @@ def find_workflow(txn: ReadTxn, id: bytes) -> Workflow | None:
             "key that they share. Use the handle that `submit()` returned, or let a task return each workflow and save "
             "that task's ID"
         )
+    if not isinstance(item, Task) and item.original:
+        return find_workflow(txn, item.original)
     creator = records.find_creator(txn, item)
     is_last_step = creator is not None and creator.is_submitted and creator.last_step == id
     if creator is not None and is_last_step and (creator.part_count > 1 or not isinstance(item, Task)):

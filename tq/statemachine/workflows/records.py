@@ -147,6 +147,8 @@ def read_item(txn: ReadTxn, id: bytes) -> Task | Group | None:
 
 def find_creator(txn: ReadTxn, item: Task | Group) -> Workflow | None:
     """Return the workflow that owns a task or group, which is one of its parts or is nested in one."""
+    if isinstance(item, Group) and item.original:
+        item = group.read(txn, item.original) or item
     while (raw := txn.get(Table.KEYS, keys.part_creator(item.id))) is None:
         outer = None if item.member is None else group.read(txn, item.member.group)
         if outer is None or group.is_adopted(txn, item, outer):

@@ -4,6 +4,7 @@ A finished item is referenced by:
 
 - its dependents and consumers, which need it to run, to be evaluated again after a retry, and to display the workflow;
 - its group, which needs its result;
+- the other groups that list the same members in another order (``mirrors.py``);
 - the task named in its ``kept_for`` option, or in that of a group's first task;
 - a task whose step history refers to it (``durable/references.py``), or did in an earlier run;
 - the parent that caused it to be skipped, because retrying that parent restores it.
@@ -142,7 +143,7 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
     if item.member is not None:
         referrers.append(item.member.group)
     if isinstance(item, Group):
-        referrers += _group_owner(ctx, item.id)
+        referrers += _group_owner(ctx, item.id) + ([item.original] if item.original else item.mirrors)
     if item.state is State.SKIPPED and item.reason == Reason.UNMET:
         cause = read_skip_cause(txn, item.id)
         referrers += [] if cause is None else [cause.parent]

@@ -12,10 +12,11 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, load
-from tq.statemachine.workflows import group, records
+from tq.statemachine.workflows import group, mirrors, records
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
+from tq.store.txn import Pair
 
 WAITERS_PAGE: Final = 1_000
 _DEPTH_MAX: Final = 8
@@ -56,8 +57,13 @@ def find_outside_waiter(ctx: ApplyContext, id: bytes, after: bytes, depth: int =
     Return whether one of them will continue, and the row after which to search next, or None after the last page. The
     members of a cancelled group keep waiting until their slice is reached, but count only if they are shared.
     """
-    prefix = keys.children(id, PARENT_ENDED)
-    rows = ctx.txn.scan(Table.KEYS, keys.after(after or prefix), keys.prefix_end(prefix), WAITERS_PAGE)
+    record = mirrors.load_original(ctx, id)
+    rows: list[Pair] = []
+    for awaited in [id] if record is None else sorted(record.all_ids):
+        prefix = keys.children(awaited, PARENT_ENDED)
+        start, stop = keys.after(max(after, prefix)), keys.prefix_end(prefix)
+        if len(rows) < WAITERS_PAGE and after < (stop or b""):
+            rows += ctx.txn.scan(Table.KEYS, start, stop, WAITERS_PAGE - len(rows))
     for row, _ in rows:
         ctx.read_bytes += _VISIT_COST_BYTES
         *_, position, waiter_id, condition = keys.CHILD.unpack(row)
@@ -73,7 +79,7 @@ def find_outside_waiter(ctx: ApplyContext, id: bytes, after: bytes, depth: int =
 
 
 def _has_waiters(item: Task | Group) -> bool:
-    return bool(item.flags & t.HAS_CHILDREN) if isinstance(item, Task) else item.has_children
+    return bool(item.flags & t.HAS_CHILDREN) if isinstance(item, Task) else item.has_children or bool(item.mirrors)
 
 
 def _needs_outcome(ctx: ApplyContext, waiter: Task, position: bytes, condition: int) -> bool:
