@@ -122,6 +122,7 @@ def task_limits() -> str:
         ("Dependencies of a task", limits.DEPENDS_ON_MAX),
         ("Members of a group", limits.GROUP_MEMBERS_MAX),
         ("Levels of nested groups", limits.GROUP_DEPTH_MAX),
+        ("Further orders in which one group's members are submitted", limits.GROUP_ORDERS_MAX),
         ("Items in one call of a batch task", limits.BATCH_ITEMS_MAX),
         ("Limits of a task or step without a key", limits.SHARED_LIMITS_MAX),
         ("Limits of a task or step with a key", limits.KEYED_LIMITS_MAX),
