@@ -13,6 +13,7 @@ from tq.observability.diagnostics import FAILING_COUNT_MIN
 from tq.testing import memory_broker
 
 HANDLED = [
+    "returned group",
     "caught",
     "caught and sleeping",
     "caught and continued",
@@ -21,7 +22,14 @@ HANDLED = [
     "awaited group",
     "chained group",
 ]
-UNHANDLED = ["uncaught", "only submitted", "submitted and continued", "strict chained group", "parent not resumed"]
+UNHANDLED = [
+    "returned strict group",
+    "uncaught",
+    "only submitted",
+    "submitted and continued",
+    "strict chained group",
+    "parent not resumed",
+]
 
 
 @pytest.fixture
@@ -75,6 +83,10 @@ def test_only_unhandled_failures_of_children_are_urgent(broker, case):
     @app.task(name="total")
     def total(results: list[int]) -> None: ...
 
+    @app.task(name="plan")
+    def plan():
+        return group([upgrade.task()], failed="stop" if "strict" in case else "skip")
+
     @app.durable_task(name="parent", queue="parents")
     def parent(run: int = 1) -> None:
         if run > 3:
@@ -95,6 +107,8 @@ def test_only_unhandled_failures_of_children_are_urgent(broker, case):
     for _ in range(FAILING_COUNT_MIN):
         if "chained" in case:
             group([upgrade.task()], failed="stop" if "strict" in case else "skip").then(total).submit()
+        elif "returned" in case:
+            plan.submit()
         else:
             parent.submit()
     broker.advance(15)

@@ -14,7 +14,7 @@ from tq.model.input_markers import DELEGATED_MARKER, GROUP_MARKERS
 from tq.model.task_spec import ON_DONE
 from tq.statemachine.durable import awaited_children, suspension_record
 from tq.statemachine.tasks import task as t
-from tq.statemachine.workflows import group, inputs
+from tq.statemachine.workflows import group, inputs, records
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.store import keys
 from tq.store.tables import Table
@@ -60,7 +60,10 @@ def _iter_groups(txn: ReadTxn, task: t.Task) -> Iterator[bytes]:
 def _list_receivers(txn: ReadTxn, group_id: bytes) -> list[bytes]:
     prefix = keys.dependent(group_id)
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), RECEIVERS_MAX)
-    return [*[key[keys.DEPENDENT_ID] for key, _ in rows], *inputs.list_consumers(txn, group_id, RECEIVERS_MAX)]
+    record = group.read(txn, group_id)
+    workflow = None if record is None else records.find_creator(txn, record)
+    owners = [workflow.owner] if workflow is not None and workflow.owner else []
+    return [*[key[keys.DEPENDENT_ID] for key, _ in rows], *inputs.list_consumers(txn, group_id, RECEIVERS_MAX), *owners]
 
 
 def _accepts_failures(txn: ReadTxn, id: bytes, group_id: bytes) -> bool:
