@@ -59,6 +59,21 @@ def test_workflow_becomes_a_row(url: str, connection: sqlite3.Connection, broker
     assert handle.result(timeout=600) == 4 * sum(range(1_100))
 
 
+def test_workflow_of_one_row_is_cancelled_as_a_whole(
+    url: str, connection: sqlite3.Connection, broker: MemoryBroker
+) -> None:
+    with outbox(connection):
+        id = group(double.task(number) for number in range(3)).then(total).then(double).submit().id
+    connection.commit()
+    Relay(url, app).send()
+    workflow = app.workflow(id)
+    workflow.cancel()
+    assert {task.state for task in broker.client.list_all()} == {"cancelled"}
+    broker.client.retry_workflow(id)
+    broker.worker(app)
+    assert workflow.result(timeout=60) == 12
+
+
 def test_invalid_task_is_rejected_inside_the_transaction(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     with outbox(connection):
         with pytest.raises(InvalidRequest, match="queue"):

@@ -1,0 +1,24 @@
+"""A workflow whose steps wait until a worker serves their queue. Every version since 0.2.0 can use it."""
+
+from tq import App, group
+
+app = App()
+
+
+@app.task(name="fetch", queue="steps")
+def fetch(number: int) -> int:
+    return number
+
+
+@app.task(name="publish", queue="steps")
+def publish(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+def build():
+    return group(fetch.task(number) for number in range(4)).then(publish)
+
+
+@app.task(name="plan")
+def plan():
+    return build()

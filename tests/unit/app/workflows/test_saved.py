@@ -1,0 +1,280 @@
+"""A workflow is cancelled, retried and watched as a whole, by its ID or by that of the task that has returned it."""
+
+import pickle
+from contextlib import contextmanager
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+
+from tq import App, InvalidState, NotFound, PermissionDenied, Retry, TaskFailed, current, group, limits
+from tq.statemachine.table_scan import scan
+from tq.statemachine.workflows import retry_parts
+from tq.store.tables import Table
+from tq.testing import memory_broker
+from tq.verdicts import Stopped
+
+EDITIONS = [2026, 2027]
+IMAGES = ["a", "b", "c"]
+importable_app = App()
+
+
+@importable_app.task
+def echo(text: str) -> str:
+    return text
+
+
+def images(rig, names=IMAGES, **options):
+    return group((rig.step.task(name) for name in names), **options)
+
+
+# Each shape has its result, and the calls that it makes.
+SHAPES = {
+    "chain": (lambda rig: rig.step.task("a").then(rig.step.task("b")), "b", "ab"),
+    "group": (images, IMAGES, "abc"),
+    "chord": (lambda rig: images(rig).then(rig.join), "abc", "abc+"),
+    "tolerant chord": (lambda rig: images(rig, failed="skip").then(rig.join), "abc", "abc+"),
+    "steps before a group": (lambda rig: images(rig).then(rig.join).then(images(rig, "de")), ["d", "e"], "abc+de"),
+    "chains in a group": (
+        lambda rig: group(rig.step.task(name).then(rig.step.task(name.upper())) for name in "ab").then(rig.join),
+        "AB",
+        "aAbB+",
+    ),
+}
+
+
+@contextmanager
+def shop(build, edition=2027, **plan_options):
+    """Yield a rig whose task ``plan`` returns ``build(rig)``. Steps run only once ``finish`` starts their worker."""
+    app = App(edition=edition)
+    rig = SimpleNamespace(app=app, calls=[], broken=set(), slow=set(), plans=0)
+
+    def step(name: str) -> str:
+        rig.calls.append(name)
+        if name in rig.slow and current().wait_cancelled(1000):
+            raise Stopped
+        if name in rig.broken:
+            raise ValueError(name)
+        return name
+
+    def join(names: list[str]) -> str:
+        return "".join(names) * bool(step("+"))
+
+    def plan():
+        rig.plans += 1
+        return build(rig)
+
+    declare = app.task(queue="steps", retry=Retry(max_attempts=1))
+    rig.step, rig.join, rig.plan = declare(step), declare(join), app.task(queue="plan", **plan_options)(plan)
+    with memory_broker() as rig.broker, app.use(rig.broker.new_client()):
+        rig.broker.worker(app, queues=["plan"])
+        yield rig
+
+
+def start(rig, build, way):
+    """Start a workflow, and return the handle that its ID restores."""
+    id = (rig.plan.submit() if way == "returned" else build(rig).submit()).id
+    rig.broker.advance(1)
+    return rig.app.workflow(id)
+
+
+def finish(rig):
+    worker = rig.broker.worker(rig.app, queues=["steps"])
+    rig.broker.run_until_done()
+    worker.stop()
+
+
+def count_workflow_rows(rig):
+    runtime = rig.broker._runtime
+    return len(list(scan(runtime.broker(runtime.leader()).txn, Table.KEYS, b"jw")))
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("way", ["submitted", "returned"])
+@pytest.mark.parametrize("edition", EDITIONS)
+def test_cancelled_workflow_starts_nothing_and_resumes_in_full(shape, way, edition):
+    build, result, calls = SHAPES[shape]
+    with shop(build, edition) as rig:
+        workflow = start(rig, build, way)
+        assert workflow.cancel(wait=60) == "cancelled"
+        finish(rig)
+        assert (rig.calls, workflow.progress().state) == ([], "cancelled")
+        workflow.retry()
+        finish(rig)
+        assert (workflow.result(), sorted(rig.calls)) == (result, sorted(calls))
+        progress = workflow.progress()
+        assert (progress.state, progress.members["completed"]) == ("completed", progress.total)
+
+        rig.broker.client.purge_where(state="completed")
+        rig.broker.advance(100 * 24 * 3600)
+        assert count_workflow_rows(rig) == 0
+        with pytest.raises(NotFound):
+            rig.app.workflow(workflow.id)
+
+
+@pytest.mark.parametrize("way", ["submitted", "returned"])
+def test_retry_repeats_only_the_failed_part(way):
+    build, result, calls = SHAPES["steps before a group"]
+    with shop(build) as rig:
+        rig.broken = {"b"}
+        workflow = start(rig, build, way)
+        finish(rig)
+        progress = workflow.progress()
+        assert (progress.state, progress.total, progress.members["completed"]) == ("dead", len(calls), 2)
+        with pytest.raises(TaskFailed):
+            workflow.result()
+        rig.broken = set()
+        workflow.retry()
+        finish(rig)
+        assert (workflow.result(), sorted(rig.calls)) == (result, sorted(calls + "b"))
+        with pytest.raises(InvalidState):
+            workflow.retry()
+
+
+@pytest.mark.parametrize("edition", EDITIONS)
+def test_retried_task_is_cancelled_with_its_workflow(edition):
+    build, _result, _calls = SHAPES["chord"]
+    with shop(build, edition) as rig:
+        rig.broken = {"b"}
+        handle = rig.plan.submit()
+        finish(rig)
+        rig.broken, rig.calls = set(), []
+        rig.broker.client.retry(handle.id)
+        rig.broker.advance(1)
+        assert handle.cancel(wait=60) == "cancelled"
+        finish(rig)
+        assert rig.calls == []
+
+
+@pytest.mark.parametrize("failed", ["skip", "keep"])
+@pytest.mark.parametrize("follower", ["call", "group"])
+def test_prepared_step_runs_after_a_tolerated_failure(failed, follower):
+    with shop(None) as rig:
+        rig.broken = {"b"}
+        last = rig.step.task("z") if follower == "call" else images(rig, "z")
+        handle = images(rig, failed=failed).then(last).submit()
+        finish(rig)
+        assert handle.result() == ("z" if follower == "call" else ["z"])
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_retry_restores_the_error_handler(is_restored):
+    with shop(None) as rig:
+        handle = rig.step.task("a").then(rig.step.task("b")).on_failure(rig.step, "alert").submit()
+        handle = rig.app.workflow(handle.id) if is_restored else handle
+        handle.cancel(wait=60)
+        handle.retry()
+        rig.broken = {"b"}
+        finish(rig)
+        assert rig.calls == ["a", "b", "alert"]
+        handle.retry()
+        finish(rig)
+        assert rig.calls == ["a", "b", "alert", "b"]
+
+
+def test_retried_task_waits_for_its_order_key():
+    with shop(lambda rig: rig.step.task(f"import {rig.plans}").then(rig.step.task(f"publish {rig.plans}"))) as rig:
+        plan = rig.plan.options(order_key="shop")
+        rig.broken = {"import 1"}
+        first = plan.submit()
+        finish(rig)
+        rig.broken, rig.calls = set(), []
+        plan.submit()
+        rig.broker.advance(1)
+        rig.app.workflow(first.id).retry()
+        finish(rig)
+        assert rig.calls == ["import 2", "publish 2", "import 1", "publish 1"]
+
+
+@pytest.mark.parametrize("way", ["submitted", "returned"])
+def test_task_of_another_caller_is_spared(way):
+    def build(rig):
+        return group([rig.step.options(idempotency_key="logo").task("logo"), rig.step.task("a")]).then(rig.join)
+
+    with shop(build) as rig:
+        logo = rig.step.options(idempotency_key="logo").submit("logo")
+        start(rig, build, way).cancel()
+        finish(rig)
+        assert (logo.result(), rig.calls) == ("logo", ["logo"])
+
+
+@pytest.mark.parametrize("way", ["submitted", "returned"])
+def test_workflow_of_many_slices_is_cancelled_and_retried(way, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 4)
+    monkeypatch.setattr(limits, "DEPENDENTS_SLICE", 2 * limits.GROUP_WORK_COST)
+    monkeypatch.setattr(retry_parts, "SLICE_PARTS", 2)
+    names = [str(number) for number in range(11)]
+
+    def build(rig):
+        workflow = images(rig, names).then(rig.join)
+        for name in "uvwxyz":
+            workflow = workflow.then(rig.step.task(name))
+        return workflow
+
+    with shop(build) as rig:
+        workflow = start(rig, build, way)
+        workflow.cancel()
+        rig.broker.advance(1)
+        finish(rig)
+        assert rig.calls == []
+        workflow.retry()
+        finish(rig)
+        assert (sorted(rig.calls[:11]), rig.calls[11:]) == (sorted(names), list("+uvwxyz"))
+
+
+@pytest.mark.parametrize("way", ["submitted", "returned"])
+def test_retry_right_after_a_cancellation_waits_for_running_members(way):
+    build, result, _calls = SHAPES["tolerant chord"]
+    with shop(build) as rig:
+        rig.slow = {"b"}
+        rig.broker.worker(rig.app, queues=["steps"])
+        workflow = start(rig, build, way)
+        rig.slow = set()
+        workflow.cancel()
+        workflow.retry()
+        assert workflow.result(timeout=600) == result
+
+
+def test_ids_that_identify_no_workflow_are_rejected():
+    with shop(None) as rig:
+        handle = images(rig).then(rig.join).submit()
+        member = rig.broker.client.list(type=rig.step.name).tasks[0]
+        unrecorded = rig.step.options(depends_on=[handle.id]).submit("z")
+        with pytest.raises(NotFound):
+            rig.app.workflow(str(uuid4()))
+        for id in (handle.steps[0].id, member.id, unrecorded.id):
+            with pytest.raises(InvalidState):
+                rig.app.workflow(id)
+        assert rig.broker.client.workflow(member.id, enclosing=True).id == handle.id
+
+
+@pytest.mark.parametrize("call", ["workflow", "cancel_workflow", "retry_workflow"])
+def test_key_without_the_queue_of_a_step_gains_no_access(call):
+    with shop(None) as rig:
+        handle = rig.step.options(queue="secret").task("a").then(rig.step.task("b")).submit()
+        key = rig.broker.client.create_key("app", "operator", queues=["steps"]).key
+        with pytest.raises(PermissionDenied):
+            getattr(rig.broker.new_client(api_key=key), call)(handle.id)
+        assert [rig.broker.client.get(step.id).state for step in handle.steps] == ["pending", "waiting"]
+
+
+def test_restored_handle_can_be_used_in_a_coroutine():
+    build, _result, calls = SHAPES["chord"]
+    with shop(build) as rig:
+
+        @rig.app.task(queue="plan")
+        async def stop(id: str) -> list:
+            workflow = await rig.app.aworkflow(id)
+            return [(await workflow.aprogress()).total, await workflow.acancel(wait=60)]
+
+        rig.broker.worker(rig.app, queues=["plan"])
+        workflow = start(rig, build, "submitted")
+        assert stop.submit(workflow.id).result(timeout=60) == [len(calls), "cancelled"]
+
+
+def test_unpickled_handle_still_cancels_every_step():
+    with memory_broker() as broker:
+        broker.use(importable_app)
+        handle = echo.task("a").then(echo).submit()
+        pickle.loads(pickle.dumps(importable_app.workflow(handle.id))).cancel()
+        assert {task.state for task in broker.client.list_all()} == {"cancelled"}
