@@ -24,6 +24,10 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         check(seed)
 
 
+def test_members_are_added_after_the_tolerant_group_before_them_has_failed():
+    check(868)
+
+
 @pytest.mark.parametrize(
     ("policy", "result"), [("stop", Outcome.FAILED), ("skip", "c([b])"), ("keep", "c([error, b])")]
 )
