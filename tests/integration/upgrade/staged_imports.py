@@ -22,3 +22,10 @@ def build():
 @app.task(name="plan")
 def plan():
     return build()
+
+
+def submit_tolerant():
+    """Submit the workflows whose dependencies differ between releases, and return their IDs."""
+    tolerant = group([fetch.task(1)], failed="skip")
+    workflows = [fetch.task(0).then(tolerant).then(publish), tolerant.then(fetch.task(2))]
+    return [workflow.submit(idempotency_key=f"import-{number}").id for number, workflow in enumerate(workflows)]

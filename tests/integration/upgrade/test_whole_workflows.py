@@ -86,3 +86,10 @@ def test_workflows_are_recorded_only_after_the_downgrade_window(sandbox, old):
             client.retry_workflow(id)
         site.finish("old", unrecorded + recorded)
         site.until(lambda: is_caught_up(client))
+
+
+def test_keyed_workflows_of_an_old_client_are_duplicates(sandbox, old):
+    broker = sandbox.broker(SETTINGS)
+    broker.start_ready()
+    program = "from staged_imports import *; print(*submit_tolerant())"
+    assert run(program, broker.address, old.code) == run(program, broker.address, None)
