@@ -1,4 +1,4 @@
-"""``tq cancel``: cancel tasks by ID, or by filter as a bulk operation."""
+"""``tq cancel``: cancel tasks or whole workflows by ID, or tasks by filter as a bulk operation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import attrs
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, DryRun, Format, Yes, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, DryRun, Format, Yes, connect, get_env, reports_errors
 from tq.cli.commands.retry_purge import PAST_TENSE, AsOf, BulkCommand, format_task_count
 from tq.cli.options import filters
 from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
@@ -45,6 +45,14 @@ def cancel(
             "--wait", metavar="DURATION", help="Wait up to this long for each running task to stop. Requires task IDs."
         ),
     ] = None,
+    workflow: Annotated[
+        bool,
+        typer.Option(
+            "--workflow",
+            help="Cancel the whole workflow of each ID, including its error handlers. Pass the ID of the workflow, of "
+            "any step or member, or of a task that returns it.",
+        ),
+    ] = False,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -53,13 +61,26 @@ def cancel(
     """Cancel tasks, selected by ID or with filter options.
 
     Tasks that are not running are cancelled immediately. Running tasks are asked to stop, and may still complete during
-    the grace period.
+    the grace period. If a task is a step of a workflow, the command lists the steps that continue.
 
     Example: tq cancel 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --wait 15s
+
+    Example: tq cancel --workflow 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
 
     Example: tq cancel --queue mail --state queued --dry-run
     """
     grace_s, wait_s = times.parse_duration("--grace", grace), times.parse_duration("--wait", wait)
+    if workflow:
+        from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
+
+        ids = check_selection(ids, task_filter, limit, as_of)
+        with connect(context, common) as client:
+            command = WorkflowCommand(get_env(context), common.output, client, ids)
+            if dry_run:
+                command.preview("cancel")
+            else:
+                command.cancel(grace_s, wait_s)
+        return
     if wait_s is not None and not ids:
         raise typer.BadParameter(
             "this option requires task IDs. After cancelling with a filter, check progress with `tq list --state "
@@ -114,11 +135,16 @@ class _CancelCommand(BulkCommand):
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Cancel the tasks and print their states. With ``--wait``, first wait for the running ones to stop."""
+        from tq.cli.continuing_steps import print_continuing_steps
+
         rows = [render.to_json(change) for change in self.client.cancel_many(ids, **self.action_options)]
         for row in rows:
             if self.wait_s is not None and row["state"] == "cancelling":
                 row["state"] = self.client.wait(row["id"], self.wait_s).state
-        print_result_rows(self.env, self.output, rows)
+        try:
+            print_result_rows(self.env, self.output, rows)
+        finally:  # One rejected ID ends the command, but the other tasks were cancelled.
+            print_continuing_steps(self.client, {row["id"]: row["state"] for row in rows if row["error"] is None})
 
     def format_summary(self, job: Any) -> str:
         """Summarize a bulk cancellation, as in ``cancelled 5 tasks, asked 2 tasks to stop``.

@@ -84,6 +84,14 @@ def retry(
             "tasks are also retried.",
         ),
     ] = False,
+    workflow: Annotated[
+        bool,
+        typer.Option(
+            "--workflow",
+            help="Resume the whole workflow of each ID, without repeating its completed tasks. Pass the ID of the "
+            "workflow, of any step or member, or of a task that returns it.",
+        ),
+    ] = False,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -95,8 +103,23 @@ def retry(
     use tq run-again.
 
     Example: tq retry --state dead --queue mail --ended-since 2h --dry-run
+
+    Example: tq retry --workflow 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     delay_s = times.parse_duration("--delay", delay) or 0.0
+    if workflow:
+        from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
+
+        if alone:
+            raise typer.BadParameter("this option cannot be combined with --workflow", param_hint="--alone")
+        ids = check_selection(ids, task_filter, limit, as_of)
+        with connect(context, common) as client:
+            command = WorkflowCommand(get_env(context), common.output, client, ids)
+            if dry_run:
+                command.preview("retry")
+            else:
+                command.retry(delay_s)
+        return
     if alone and not ids:
         raise typer.BadParameter(
             "this option requires task IDs and cannot be used with filter options", param_hint="--alone"

@@ -18,7 +18,9 @@ def print_results(env: CliEnv, output: Format, results: Iterable[Any]) -> None:
     print_result_rows(env, output, rows)
 
 
-def print_result_rows(env: CliEnv, output: Format, rows: list[dict[str, Any]]) -> None:
+def print_result_rows(
+    env: CliEnv, output: Format, rows: list[dict[str, Any]], columns: tuple[str, ...] = ("id", "state")
+) -> None:
     """Print the outcome of a change to several tasks, and exit with code 1 if the broker rejected it for any of them.
 
     Each row has a task's ``id``, its new ``state``, and an ``error`` that is None on success. Each error is printed as
@@ -27,7 +29,7 @@ def print_result_rows(env: CliEnv, output: Format, rows: list[dict[str, Any]]) -
     rejected = [row for row in rows if row["error"] is not None]
     printed = rows if output is not Format.TABLE else [row for row in rows if row["error"] is None]
     if printed or not env.is_terminal():
-        render.print_rows(env, output, printed, ("id", "state"))
+        render.print_rows(env, output, printed, columns)
     for row in rejected:
         print_rejection(row["id"], row["error"]["message"])
     if rejected:

@@ -1,0 +1,118 @@
+"""The note with which ``tq cancel ID`` lists the steps of that task's workflow that it has not stopped."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from tq.cli.console import escape_line, print_message
+from tq.client.whole_workflows import count_unfinished
+from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
+from tq.model.enums import NO_PARTS
+from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.models import TaskInfo
+    from tq.client.operations.workflows import WorkflowInfo
+    from tq.client.sync_client import Client
+
+IDS_CHECKED_MAX: Final = 20
+STEPS_SHOWN_MAX: Final = 5
+LOOKUP_TIMEOUT_S: Final = 3.0
+
+
+def print_continuing_steps(client: Client, states: Mapping[str, str]) -> None:
+    """Print a note for each workflow that continues. ``states`` has each task's state after its cancellation.
+
+    The cancellation has already succeeded, so a lookup that fails or takes too long only omits its note.
+    """
+    notes: list[str] = []
+
+    def collect() -> None:
+        with suppress(TqError):
+            for note in _build_notes(client, states):
+                notes.append(note)
+
+    # A client's timeout limits each request, but reading a long chain takes many. Closing the client ends the thread.
+    lookup = threading.Thread(target=collect, name="tq-workflow-lookup", daemon=True)
+    lookup.start()
+    lookup.join(LOOKUP_TIMEOUT_S)
+    is_partial, found = lookup.is_alive() or len(states) > IDS_CHECKED_MAX, notes.copy()
+    for note in found:
+        print_message(note)
+    if found and is_partial:
+        print_message("not all IDs were checked, so other workflows may continue too")
+
+
+def _build_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:
+    seen: set[str] = set()
+    for id in islice(states, IDS_CHECKED_MAX):
+        if id in seen:
+            continue
+        try:
+            workflow = client.workflow(id, enclosing=True)
+            if workflow.steps[0].id in seen:
+                continue
+            seen.update(step.id for step in workflow.steps)
+            steps = _find_continuing(client, workflow, states)
+        except (NotFound, InvalidState, PermissionDenied):  # The task is in no workflow that this key may read.
+            continue
+        if steps:
+            yield _format_note(id, steps, has_command=_can_cancel(client, workflow))
+
+
+def _find_continuing(client: Client, workflow: WorkflowInfo, states: Mapping[str, str]) -> list[TaskInfo]:
+    """Return the unfinished steps, without those that are stopping or will be skipped because of a cancellation."""
+    has_running_group = any(step.members is not None and not step.ended for step in workflow.steps)
+    stopping = [id for id, state in states.items() if state == "cancelling"] if has_running_group else []
+    step_ids = {step.id for step in workflow.steps}
+    stopping_in = [_find_outermost(client, id) for id in stopping[:IDS_CHECKED_MAX] if id not in step_ids]
+    continuing, is_blocked = [], False
+    for step in workflow.steps:
+        if step.ended:
+            # The broker skips the rest of a long chain in several log entries.
+            is_tolerated = step.state == "dead" and step.id in workflow.tolerant_groups
+            is_blocked |= step.state != "completed" and not is_tolerated
+        elif step.id in states or step.cancelling:
+            is_blocked = True
+        elif step.members is None:
+            if not (is_blocked and step.state == "waiting"):
+                continuing.append(step)
+        else:
+            stopping_count = stopping_in.count(step.id)
+            # A member that waits may do so for the cancelled task, and is then about to be skipped.
+            doubtful_count = step.members.get("waiting", 0) if is_blocked or stopping_count else 0
+            if count_unfinished(step.members) > stopping_count + doubtful_count:
+                continuing.append(step)
+            if (stopping_count or step.members.get("failed")) and step.id not in workflow.tolerant_groups:
+                is_blocked = True
+    return continuing
+
+
+def _find_outermost(client: Client, id: str) -> str:
+    """Return the ID of the outermost group around a task or group, or its own ID if it is not a member."""
+    while (group := client.get(id, parts=NO_PARTS).group) is not None:
+        id = group
+    return id
+
+
+def _can_cancel(client: Client, workflow: WorkflowInfo) -> bool:
+    """Return whether the broker can identify the workflow, which it cannot if its last step is shared or purged."""
+    try:
+        return workflow.returned_by is not None or client.workflow(workflow.id).steps[0].id == workflow.steps[0].id
+    except (NotFound, InvalidState):
+        return False
+
+
+def _format_note(id: str, steps: list[TaskInfo], *, has_command: bool) -> str:
+    verb = "continues" if len(steps) == 1 else "continue"
+    lines = [f"{id} is part of a workflow, in which {pluralize(len(steps), 'step')} {verb}:"]
+    lines += [f"  {step.id}  {step.state}  {escape_line(step.type)}" for step in steps[:STEPS_SHOWN_MAX]]
+    if len(steps) > STEPS_SHOWN_MAX:
+        lines.append(f"  and {len(steps) - STEPS_SHOWN_MAX:,} more")
+    if has_command:
+        lines.append(f"to cancel the whole workflow, run `tq cancel --workflow {id}`")
+    return "\n".join(lines)
