@@ -22,6 +22,7 @@ from tq.web.api import (
     task_stream,
     tasks,
     values,
+    workflows,
 )
 from tq.web.api.operations import collect_operations
 
@@ -37,6 +38,7 @@ OPERATIONS: Final = collect_operations(
     promises,
     signals,
     groups,
+    workflows,
     queues,
     named_limits,
     cluster,

@@ -71,6 +71,8 @@ def test_rejected_http_request_changes_nothing(shop: Shop, keys: dict[Permission
     if name == "resolve_task":
         # It reads the task first, so it needs two permissions. A key that may read learns that it is not paused.
         allowed, rejection_statuses = Permission.ADMIN, [403, 409]
+    if name == "retry_workflow":  # It also reads first.
+        allowed = Permission.ADMIN
     path, fields = ROWS[name](shop, OTHER)
     before = shop.snapshot()
     for permission in keys.keys() - set(allowed):
