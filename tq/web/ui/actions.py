@@ -247,6 +247,12 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return RESUBMITTED
     if operation == "run_cron":
         return "Submitted the schedule's task."
+    if operation == "cancel_workflow":
+        if result.state == "completed":
+            return "The workflow had already completed."
+        return "Workflow cancelled. Any running tasks were asked to stop."
+    if operation == "retry_workflow":
+        return "Workflow resumed."
     if isinstance(result, tasks.RetryState) and result.has_shared_key:
         return f"The task is now {result.state}. Another unfinished task has the same unique key, so both will run."
     if isinstance(result, tasks.State):

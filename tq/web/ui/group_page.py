@@ -14,7 +14,8 @@ import anyio
 from tq.client.async_client import AsyncClient
 from tq.client.causes import facts_of, select_decisive
 from tq.client.models import TaskInfo
-from tq.model.enums import FINAL_STATE_NAMES, NO_PARTS, PART_RESULT, STATE_NAMES
+from tq.client.whole_workflows import count_unfinished
+from tq.model.enums import NO_PARTS, PART_RESULT, STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
 from tq.web.api.tasks import decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
@@ -59,7 +60,6 @@ async def load_page(
     # The blockers are the unfinished members, or else the members that failed.
     blockers = facts.get("waits_for") or facts.get("failed_members") or []
     ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
-    unfinished_count = sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES)
     return {
         "group": group,
         "explanation": strip_state(group.state, explanation.why),
@@ -68,7 +68,7 @@ async def load_page(
         "is_undone": facts.get("is_undone", False),
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
-        "finished_count": group.total - unfinished_count,
+        "finished_count": group.total - count_unfinished(group.members),
         "graph": graph.build_graph(page.tasks) if fits_on_one_page and page.tasks else None,
         "timeline": timeline.build_group_timeline(page.tasks, now) if fits_on_one_page else None,
         "types": None if fits_on_one_page or is_refresh or cursor else await _count_types(client, id),

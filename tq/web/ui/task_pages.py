@@ -23,7 +23,7 @@ from tq.web.api import jobs, steps, tasks
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
 from tq.web.request_context import RequestContext
-from tq.web.ui import durable_page, group_page, promise_form, selection, task_list, task_tree
+from tq.web.ui import durable_page, group_page, promise_form, selection, task_list, task_tree, workflow_buttons
 from tq.web.ui.actions import PAST_TENSES
 from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_parameters, get_int_parameter, paginate
 from tq.web.ui.render import strip_state
@@ -119,9 +119,10 @@ async def show_task(page: PageRequest) -> Response:
     if task.members is not None:
         return page.site.redirect(f"/groups/{id}")
     stored = await fetch_or_none(client.task_values(id))
-    step_table, same_divergence = await gather(
+    step_table, same_divergence, workflow = await gather(
         lambda: steps.load_step_table(page.context, task, page.site.api.now_s()),
         lambda: durable_page.count_same_divergence(client, task),
+        lambda: workflow_buttons.load_buttons(client, id),
     )
     facts, subject = facts_of(explanation), facts_of(find_subject(explanation))
     lacks_worker = subject.get("has_worker") is False  # A missing value does not mean that there is no worker.
@@ -147,6 +148,7 @@ async def show_task(page: PageRequest) -> Response:
         failed_undos=facts.get("failed_undos", ()),
         rejected_undos=facts.get("refused_undos", ()),
         alike=same_divergence,
+        workflow=workflow,
         awaited_signals=facts.get("signals", ()),
     )
 
@@ -170,7 +172,7 @@ async def show_group(page: PageRequest) -> Response:
         # An automatic refresh skips the expensive counting of members by task type.
         is_refresh=is_automatic_refresh(request),
     )
-    return page.render("group.html", **values)
+    return page.render("group.html", workflow=await workflow_buttons.load_buttons(page.context.client, id), **values)
 
 
 async def show_jobs(page: PageRequest) -> Response:
