@@ -80,7 +80,7 @@ class WorkflowHandlers:
     def cancel_workflow(self, requester: Requester, message: m.CancelWorkflow) -> None:
         """Propose the cancellation. As for tasks, only an operator's cancellation is audited."""
         check_range("grace_ms", message.grace_ms, 0, limits.DAY_MS)
-        if (unfinished := lookup.find_without_last_step(self._replica.txn, message.id)) is None:
+        if (unfinished := lookup.find_unfinished_submission(self._replica.txn, message.id)) is None:
             self._check_may_change(requester, message.id)
         else:
             queue_filter.check_task(self._replica.txn, requester, unfinished.last_step)

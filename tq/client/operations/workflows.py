@@ -18,12 +18,14 @@ from tq.client.models import TaskInfo
 from tq.client.operations.groups import GroupInfo, GroupOperations
 from tq.client.operations.session import HeldTask, id_and_fence
 from tq.client.validation import check_bool, duration_ms
-from tq.errors import InvalidState, NotFound, Unsupported, WaitTimeout
+from tq.errors import InvalidState, NotFound, PermissionDenied, Unsupported, WaitTimeout
 from tq.model.enums import STATE_NAMES
 from tq.model.workflow_parts import PartRole
 from tq.protocol import messages as m
 from tq.util.seconds import Seconds
 
+STOP_WAIT_S: Final = 60
+"""How long a retry waits for a cancelled step. It covers the default grace period and a cleanup's lease period."""
 _POLICIES: Final = {PartRole.SKIPS_FAILED: "skip", PartRole.KEEPS_FAILED: "keep"}
 
 
@@ -122,6 +124,10 @@ class WorkflowOperations(GroupOperations):
             info = yield from (self._read(raw, timeout) if wait is None else self.wait(raw, wait))
         except NotFound:  # The last step was never submitted, or has been purged since.
             return "cancelled"
+        except PermissionDenied:  # The key may cancel tasks, but not read them.
+            if wait is not None:
+                raise
+            return "cancelling"
         return info.state if info.ended else "cancelling"
 
     def retry_workflow(
@@ -129,13 +135,13 @@ class WorkflowOperations(GroupOperations):
     ) -> Operation[str]:
         """Resume a failed or cancelled workflow, and restore its error handlers. Completed tasks do not run again.
 
-        If a cancelled step is still running, the call first waits for it to stop.
+        If a cancelled step is still running, the call first waits up to a minute for it to stop.
 
         Args:
             id: The ID of a submitted workflow, or of a task that returns a workflow.
             delay: Seconds to wait before the first retried tasks can start. Defaults to 0.
             by: For tq's own workers: the attempt that resumes the submission of its task's workflow.
-            timeout: Timeout for each request and for that wait, in seconds. Defaults to the client's ``timeout``.
+            timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
 
         Returns:
             The new state of the task or group ``id``.
@@ -145,6 +151,8 @@ class WorkflowOperations(GroupOperations):
         """
         raw, delay_ms = to_bytes("id", id), duration_ms("delay", delay)
         owner = None if by is None else list(id_and_fence(by))
+        if owner is None:  # A key that may not read the new state must fail before it changes anything.
+            yield from self._read(raw, timeout)
         cursor, has_restarted = None, False
         while True:  # Each slice passes some parts, or follows the end of a task that was stopping.
             fields = self.new_id(), raw, delay_ms, cursor, owner
@@ -154,7 +162,7 @@ class WorkflowOperations(GroupOperations):
             if cursor is None:
                 break
             if reply.stopping is not None:
-                yield from self._wait_until_stopped(reply.stopping, timeout)
+                yield from self._wait_until_stopped(reply.stopping)
         if owner is not None:  # The last step may not have been submitted yet.
             return "waiting"
         state = (yield from self._read(raw, timeout)).state
@@ -162,15 +170,12 @@ class WorkflowOperations(GroupOperations):
             raise InvalidState(f"cannot retry workflow {to_text(raw)}: it is {state}, and has no step to retry")
         return state
 
-    def _wait_until_stopped(self, id: bytes, timeout: Seconds | None) -> Operation[None]:
+    def _wait_until_stopped(self, id: bytes) -> Operation[None]:
         try:
             with suppress(NotFound):
-                yield from self.wait(id, self.timeout_ms / 1000 if timeout is None else timeout)
+                yield from self.wait(id, STOP_WAIT_S)
         except WaitTimeout:
-            raise InvalidState(
-                f"cannot retry the workflow yet, because its task {to_text(id)} is still stopping. Try again when "
-                "that task has finished"
-            ) from None
+            raise still_stopping_error(to_text(id)) from None
 
     def _read(self, id: bytes, timeout: Seconds | None) -> Operation[TaskInfo]:
         reply = yield from self.request(lambda rid: m.GetTask(rid, id, 0, self.read_index()), m.GetReply, timeout)
@@ -186,6 +191,12 @@ class WorkflowOperations(GroupOperations):
                 "handle that `submit()` returned, or the IDs of its steps",
                 detail=error.detail,
             ) from None
+
+
+def still_stopping_error(id: str) -> InvalidState:
+    return InvalidState(
+        f"cannot retry the workflow yet, because its task {id} is still stopping. Try again when that task has finished"
+    )
 
 
 def _summarize(steps: tuple[TaskInfo, ...], counts: Counter[str]) -> GroupInfo:

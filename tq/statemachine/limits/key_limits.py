@@ -216,9 +216,13 @@ def _enqueue_first_time(
     return limit_ids, _join_subqueue(ctx, id, limit_ids, lane_key, position)
 
 
+def has_order_key(task: Task) -> bool:
+    return task.limits is not None and task.limits.order != NO_LIMIT
+
+
 def join_order(ctx: ApplyContext, task: Task) -> None:
     """Put a retried task that does not become pending in line for its order key, if it has one."""
-    if task.limits is not None and task.limits.order != NO_LIMIT and not task.limits.is_in_order_queue:
+    if task.limits is not None and has_order_key(task) and not task.limits.is_in_order_queue:
         task.limits = task.limits._replace(order_position=keys.POSITION.pack(*ctx.next_position()))
         ctx.txn.put(Table.KEYS, keys.limit_order(task.limits.order, task.limits.order_position), task.id)
 

@@ -38,7 +38,7 @@ from tq.store.tables import Table
 
 
 def cancel_workflow(ctx: ApplyContext, command: WorkflowCancel) -> object:
-    if (unfinished := lookup.find_without_last_step(ctx.txn, command.id)) is not None:
+    if (unfinished := lookup.find_unfinished_submission(ctx.txn, command.id)) is not None:
         cancel_request.queue(ctx, unfinished, CancelRequest(command.grace_ms))
         return None
     try:
@@ -85,7 +85,7 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
         item = load(ctx, part.id) or mirrors.load_original(ctx, part.id)
         if item is not None and item.state not in FINAL_STATES:
             is_cancelled = request.is_direct and part.id == workflow.last_step
-            if not is_cancelled and _may_cancel(ctx, workflow, item):
+            if not is_cancelled and _may_cancel(ctx, workflow, item, request):
                 if part.is_error_handler and request.spares_handlers:
                     is_needed, next_row = True, None
                 else:
@@ -100,13 +100,13 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
     return max(1, limits.GROUP_WORK_COST * len(parts)), rest
 
 
-def _may_cancel(ctx: ApplyContext, workflow: Workflow, item: Task | Group) -> bool:
+def _may_cancel(ctx: ApplyContext, workflow: Workflow, item: Task | Group, request: CancelRequest) -> bool:
     """Return whether neither the creator of a part nor a group that it has joined still needs it."""
     if item.member is not None and not sharing.is_in_cancelled_group(ctx, item):
         return False
     creator = records.find_creator(ctx.txn, item)
-    if creator is None:
-        return False
+    if creator is None:  # The function may have started the task with `submit` before it used it as a step.
+        return request.since_ms is not None and item.created_ms >= request.since_ms
     is_from_same_task = bool(workflow.owner) and creator.owner == workflow.owner
     return creator.id == workflow.id or is_from_same_task or bool(creator.cancellation)
 
@@ -114,8 +114,11 @@ def _may_cancel(ctx: ApplyContext, workflow: Workflow, item: Task | Group) -> bo
 def _cancel_part(
     ctx: ApplyContext, workflow: Workflow, item: Task | Group, request: CancelRequest, saga: bytes
 ) -> None:
-    if request.parent and load(ctx, request.parent) is not None:
-        cancel.list_for_parent(ctx, request.parent, item)
+    # The workflow that created a shared part has spared it for this one, and needs it again if it is retried.
+    creator = records.find_creator(ctx.txn, item) or workflow
+    for parent in dict.fromkeys([request.parent, b"" if creator.id == workflow.id else creator.restarted_by]):
+        if parent and load(ctx, parent) is not None:
+            cancel.list_for_parent(ctx, parent, item)
     if saga:
         cancelled_children.add(ctx, saga, item.id, is_restarted=False)
     if isinstance(item, Group):

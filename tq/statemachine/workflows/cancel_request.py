@@ -37,7 +37,7 @@ def queue(ctx: ApplyContext, workflow: Workflow, request: CancelRequest, *, with
     that those parts have returned are nested.
     """
     cancellation = Cancellation.WITH_OWNER if with_owner else workflow.cancellation or Cancellation.DIRECT
-    records.write(ctx.txn, workflow._replace(cancellation=cancellation))
+    records.write(ctx.txn, workflow._replace(cancellation=cancellation, restarted_by=request.parent))
     work = [group.CANCEL_WORKFLOW, workflow.id, b"", workflow.part_count, list(request)]
     ctx.txn.put(Table.KEYS, keys.workflow_cancellation(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(work))
     ctx.has_workflow_work = True

@@ -52,9 +52,12 @@ def find_workflow(txn: ReadTxn, id: bytes) -> Workflow | None:
     )
 
 
-def find_without_last_step(txn: ReadTxn, id: bytes) -> Workflow | None:
-    """Return the workflow that is recorded under ``id`` if no step has that ID, as after a failed submission."""
-    return records.read(txn, id) if records.read_item(txn, id) is None else None
+def find_unfinished_submission(txn: ReadTxn, id: bytes) -> Workflow | None:
+    """Return the workflow that is recorded under ``id`` if it is only partly submitted, or if no step has that ID."""
+    workflow = records.read(txn, id)
+    if workflow is not None and (not workflow.is_submitted or records.read_item(txn, id) is None):
+        return workflow
+    return None
 
 
 def find_enclosing(txn: ReadTxn, id: bytes) -> Workflow:

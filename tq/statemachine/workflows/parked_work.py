@@ -1,4 +1,4 @@
-"""Takes the work item of a retry out of the work queue while it waits for a task to stop, or for an order key."""
+"""Takes the work item of a retry out of the work queue while it waits for a delay, a stopping task or an order key."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def park(ctx: ApplyContext, id: bytes, work: list[Any]) -> bool:
     return has_replaced
 
 
-def poll(ctx: ApplyContext, id: bytes, work: list[Any]) -> bool:
-    """Park a work item for STOPPING_POLL_MS. The result is that of ``park``."""
-    ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, ctx.time_ms + STOPPING_POLL_MS, id), b"")
+def poll(ctx: ApplyContext, id: bytes, work: list[Any], wait_ms: int = STOPPING_POLL_MS) -> bool:
+    """Park a work item for ``wait_ms``. The result is that of ``park``."""
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, ctx.time_ms + wait_ms, id), b"")
     return park(ctx, id, work)
 
 

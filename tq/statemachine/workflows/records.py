@@ -67,6 +67,7 @@ class Workflow(NamedTuple):
         owned_count: The number of its own parts that have not been purged.
         last_step: The latest step that has been submitted.
         is_submitted: Whether all of its requests have been accepted.
+        restarted_by: The ``parent`` of its latest ``CancelRequest``.
     """
 
     id: bytes
@@ -77,6 +78,7 @@ class Workflow(NamedTuple):
     owned_count: int = 0
     last_step: bytes = b""
     is_submitted: bool = False
+    restarted_by: bytes = b""
     cancellation: int = Cancellation.NONE
 
 

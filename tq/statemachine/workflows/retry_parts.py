@@ -19,7 +19,7 @@ from tq.model.workflow_parts import RetryCursor
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import load
+from tq.statemachine.tasks.transitions import load, save
 from tq.statemachine.workflows import (
     cancel_request,
     delegation,
@@ -58,6 +58,7 @@ def advance(
     cursor = cursor or RetryCursor(is_restarting=False, number=workflow.part_count)
     cursor = cursor._replace(number=min(cursor.number, workflow.part_count))
     if cancel_request.read_oldest(ctx.txn) is not None:  # A cancellation may not have reached all parts yet.
+        ctx.has_workflow_work = True
         return Progress(cursor)
     if not cursor.is_restarting:
         cursor, stopping = _examine(ctx, workflow, cursor.number)
@@ -130,6 +131,8 @@ def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction)
         or position != keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     ):
         return 1
+    key_limits.join_order(ctx, task)
+    save(ctx, task)
     if not key_limits.has_order_turn(ctx.txn, task):
         parked_work.park(ctx, id, work)
         return 1

@@ -12,7 +12,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, load
-from tq.statemachine.workflows import group, mirrors, records
+from tq.statemachine.workflows import group, inputs, mirrors, records
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
@@ -70,6 +70,8 @@ def find_outside_waiter(ctx: ApplyContext, id: bytes, after: bytes, depth: int =
         waiter = load(ctx, waiter_id)
         if waiter is None or not _needs_outcome(ctx, waiter, position, condition):
             continue
+        if condition == ON_DONE and _only_follows_member(ctx, waiter, id):
+            continue
         if not is_in_cancelled_group(ctx, waiter):
             return True, None
         may_descend = _has_waiters(waiter) and depth < _DEPTH_MAX and not ctx.is_read_budget_spent
@@ -93,3 +95,11 @@ def _needs_outcome(ctx: ApplyContext, waiter: Task, position: bytes, condition: 
         return False
     may_be_compensation = condition == ON_DONE and not waiter.fence and waiter.member is None
     return not (may_be_compensation and STEP_HEADER in dict(ctx.load_spec(waiter.id).headers))
+
+
+def _only_follows_member(ctx: ApplyContext, waiter: Task, id: bytes) -> bool:
+    """Return whether a task outside any workflow has ``After(id, "done")`` for a member, without its result."""
+    item = load(ctx, id) or group.load(ctx, id)
+    if item is None or item.member is None or waiter.fence or id in dict(inputs.read_inputs(ctx.txn, waiter.id)):
+        return False
+    return records.find_creator(ctx.txn, waiter) is None

@@ -6,8 +6,21 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
+import trio
 
-from tq import App, InvalidState, NotFound, PermissionDenied, Retry, TaskFailed, current, group, limits
+from tq import (
+    After,
+    App,
+    InvalidState,
+    NotFound,
+    PermissionDenied,
+    QueueFull,
+    Retry,
+    TaskFailed,
+    current,
+    group,
+    limits,
+)
 from tq.statemachine.table_scan import scan
 from tq.statemachine.workflows import retry_parts
 from tq.store.tables import Table
@@ -233,6 +246,108 @@ def test_retry_right_after_a_cancellation_waits_for_running_members(way):
         workflow.cancel()
         workflow.retry()
         assert workflow.result(timeout=600) == result
+
+
+def test_retry_right_after_a_large_cancellation_returns(monkeypatch):
+    monkeypatch.setattr(limits, "DEPENDENTS_SLICE", 2 * limits.GROUP_WORK_COST)
+
+    def build(rig):
+        return rig.step.task("first").then(images(rig, "abcdefgh")).then(rig.join).then(rig.step.task("last"))
+
+    with shop(build) as rig:
+        workflow = start(rig, build, "submitted")
+        workflow.cancel()
+        workflow.retry()
+        finish(rig)
+        assert workflow.result() == "last"
+
+
+def test_retry_fails_if_a_step_does_not_stop():
+    with shop(None) as rig:
+
+        @rig.app.task(queue="stubborn", runtime="trio")
+        async def stubborn() -> None:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(300)
+
+        rig.broker.worker(rig.app, queues=["stubborn"])
+        handle = stubborn.task().then(rig.step.task("a")).submit()
+        rig.broker.advance(1)
+        handle.cancel(grace=1000)
+        for each in (handle, rig.app.workflow(handle.id)):
+            with pytest.raises(InvalidState):
+                each.retry()
+        rig.broker.advance(300)
+
+
+def test_delayed_retry_leaves_the_order_key_free_until_it_is_due():
+    with shop(lambda rig: rig.step.task(f"import {rig.plans}").then(rig.step.task("publish"))) as rig:
+        plan = rig.plan.options(order_key="shop")
+        rig.broken = {"import 1"}
+        first = plan.submit()
+        finish(rig)
+        rig.broken, rig.calls = set(), []
+        first.retry(delay=3600)
+        rig.broker.worker(rig.app, queues=["steps"])
+        assert plan.submit().result(timeout=60) == "publish"
+        rig.broker.advance(3500)
+        assert rig.calls == ["import 2", "publish"]
+        assert first.result(timeout=200) == "publish"
+
+
+@pytest.mark.parametrize("retried", [0, 1])
+@pytest.mark.parametrize("follower", ["call", "group"])
+def test_step_that_two_cancelled_parents_share_restarts_with_either(retried, follower):
+    with shop(None) as rig:
+
+        @rig.app.durable_task(queue="parents")
+        def parent():
+            last = rig.step.task("b") if follower == "call" else images(rig, "b")
+            return rig.step.options(unique="logo").task("logo").then(last).result()
+
+        rig.broker.worker(rig.app, queues=["parents"])
+        parents = [parent.submit(), parent.submit()]
+        for handle in parents:
+            rig.broker.advance(20)
+            handle.cancel()
+        parents[retried].retry()
+        finish(rig)
+        assert (parents[retried].status().state, rig.calls) == ("completed", ["logo", "b"])
+
+
+def test_task_that_only_follows_a_member_does_not_keep_it_running():
+    with shop(SHAPES["chord"][0]) as rig:
+        handle = rig.plan.submit()
+        rig.broker.advance(1)
+        member = rig.broker.client.list(type=rig.step.name).tasks[0]
+        rig.step.options(depends_on=[After(member.id, "done")]).submit("cleanup")
+        handle.cancel()
+        finish(rig)
+        assert rig.calls == ["cleanup"]
+
+
+def test_step_that_the_function_has_also_submitted_is_cancelled():
+    def build(rig):
+        keyed = rig.step.options(idempotency_key="first")
+        keyed.submit("a")
+        return keyed.task("a").then(rig.step.task("b"))
+
+    with shop(build) as rig:
+        start(rig, build, "returned").cancel()
+        finish(rig)
+        assert rig.calls == []
+
+
+def test_failed_submission_of_a_group_spares_a_shared_member(monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
+    with shop(None) as rig:
+        keyed = rig.step.options(idempotency_key="logo")
+        keyed.submit("logo")
+        rig.broker.client.set_queue("steps", max_length=2)
+        with pytest.raises(QueueFull):
+            group([keyed.task("logo"), *map(rig.step.task, IMAGES)]).submit()
+        finish(rig)
+        assert rig.calls == ["logo"]
 
 
 def test_ids_that_identify_no_workflow_are_rejected():
