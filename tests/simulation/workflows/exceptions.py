@@ -13,8 +13,8 @@ def precedes_the_cancellation(history: History, call: Call) -> bool:
     """A cancellation cannot recall an assignment that is on its way to the worker.
 
     It is also not applied to the children of an awaiting task while that task is ``cancelling``. Without
-    ``wait_for_cleanup``, which edition 2027 sets, it reaches only the children that the task's
-    last attempt has reported.
+    ``wait_for_cleanup``, which edition 2027 sets, it reaches only the children that the task's last attempt has
+    reported.
     """
     assert history.cancelled_s is not None
     waiters = {parent.name for parent in history.parents_of(call) if parent.way == "awaits"}
@@ -26,11 +26,28 @@ def precedes_the_cancellation(history: History, call: Call) -> bool:
 def handles_its_parents_cancellation(history: History, handler: Call) -> bool:
     """Cancelling a task cancels its workflow's steps, which is a failure that the workflow's error handlers handle.
 
-    Only cancelling the workflow itself also cancels them, through its own handle or through ``app.workflow(id)``.
+    Only cancelling the workflow itself also cancels them, through its own handle or through ``app.workflow(id)``. A
+    durable task also cancels its steps if it fails during their submission.
     """
     parents = history.parents_of(handler)
+    if any(parent.way != "returns" and parent.name in history.unreported for parent in parents):
+        return True
+    if not history.was_ever_cancelled:
+        return False
     is_whole = history.is_cancelled_by_id and parents == [history.case.root] and parents[0].way != "awaits"
     return bool(parents) and not is_whole
+
+
+def may_not_finish(history: History, handler: Call) -> bool:
+    """A handler that a cancellation has interrupted need not run again.
+
+    A durable task can also fail, and cancel its children, before the handler of a skipped member has started.
+    """
+    if any(run.call == handler and run.is_disturbed for run in history.runs):
+        return True
+    is_awaited = any(parent.way == "awaits" for parent in history.parents_of(handler))
+    groups = [item for item in walk(history.case.workflow) if isinstance(item, Group) and item.failed != "stop"]
+    return is_awaited and any(handler in calls_in(member) for group in groups for member in group.members)
 
 
 def was_never_received(history: History, call: Call) -> bool:
@@ -70,10 +87,15 @@ def may_fail_on_its_keys(history: History, parent: Call) -> bool:
 
 
 def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> bool:
-    """A retry need not repair a failure that a completed step has tolerated. A running step may still complete."""
+    """A retry need not repair a failure that a completed step has tolerated. A running step may still complete.
+
+    The retry of an awaiting task restarts a cancelled step with its earlier arguments.
+    """
     if any(parent.name in completed_parents for parent in history.parents_of(call)):
         return True
-    steps = (history.succeeded | {run.call.name for run in history.running}) - history.handlers
+    is_awaited = any(parent.way == "awaits" for parent in history.parents_of(call))
+    continuing = {run.call.name for run in history.runs if run.is_running or (is_awaited and run.is_disturbed)}
+    steps = (history.succeeded | continuing) - history.handlers
     for evaluation in history.evaluations():
         if evaluation.outcomes[call.name] is Outcome.FAILED:
             before = Evaluation(history.case.workflow, {**evaluation.outcomes, call.name: Outcome.UNFINISHED})

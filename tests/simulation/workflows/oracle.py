@@ -40,11 +40,7 @@ class Oracle:
             return
         role = "handler" if name in history.handlers else "part"
         expected = self._expected_arguments(call)
-        if (
-            history.was_ever_cancelled
-            and role == "handler"
-            and exceptions.handles_its_parents_cancellation(history, call)
-        ):
+        if role == "handler" and exceptions.handles_its_parents_cancellation(history, call):
             return
         if history.cancelled_s is not None and not (expected and exceptions.precedes_the_cancellation(history, call)):
             delay_s = history.now() - history.cancelled_s
@@ -75,6 +71,7 @@ class Oracle:
         results = {evaluation.result for evaluation in evaluations}
         due = set.intersection(*(set(evaluation.reached) for evaluation in evaluations))
         missing = due - history.succeeded - history.failed
+        missing -= {name for name in history.handlers if exceptions.may_not_finish(history, history.calls[name])}
         ending = f"the workflow is {state} with {error or result}"
         if history.cancelled_s is not None:
             if state != "cancelled" and result not in results:  # It may have finished while it was stopping.
