@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import pytest
 
-from tq import App, TaskFailed, anow, now, sleep, step
+from tq import App, Middleware, Retry, TaskFailed, anow, current, now, sleep, step
 from tq.testing import inline, memory_broker
 
 START = datetime(2031, 5, 1, tzinfo=UTC)
@@ -66,6 +66,49 @@ def test_plain_task_reads_the_virtual_clock_without_a_history() -> None:
 
     with inline(app, start=START):
         assert job.submit().result() == [START, START]
+
+
+def test_plain_task_with_steps_stores_no_reading() -> None:
+    app, readings = App(), []
+
+    @step(name="fetch")
+    async def fetch() -> None: ...
+
+    @app.task(name="job", retry=Retry(max_attempts=3, backoff_base=60))
+    async def job() -> None:
+        await fetch()
+        readings.append(now())
+        if current().attempt < 3:
+            raise ConnectionError
+
+    with inline(app) as broker:
+        handle = job.submit()
+        handle.result()
+        assert [each.name for each in broker.client.steps(handle.id).steps] == ["fetch"]
+    assert len(set(readings)) == 3
+
+
+def test_middleware_around_a_durable_task_stores_no_reading() -> None:
+    readings = []
+
+    class Audit(Middleware):
+        def before(self, ctx) -> None:
+            readings.append(now())
+
+        def after(self, ctx, outcome) -> None:
+            readings.append(now())
+
+    app = App(edition=2027, worker_middleware=[Audit()])
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        sleep(now() + timedelta(hours=1))
+
+    with inline(app, start=START) as broker:
+        handle = job.submit()
+        handle.result()
+        assert [each.name for each in broker.client.steps(handle.id).steps] == ["tq.now", "sleep"]
+    assert (readings[0], readings[-1]) == (START, START + timedelta(hours=1))
 
 
 def test_blocking_call_in_a_durable_coroutine_is_rejected() -> None:
