@@ -22,7 +22,7 @@ CHANGES: dict[str, tuple[Any, Any, str | None]] = {
     "constant": (PRICE, HIGHER_PRICE, "from 1000 to 1200"),
     "none": ((int | None, None), (int | None, 5), "from null to 5"),
     "factory": ((list[int], Field(default_factory=list)), (list[int], Field(default_factory=lambda: [1])), "[] to [1]"),
-    "end of a long text": ((str, "a" * 500), (str, "a" * 499 + "b"), "aaa... ("),
+    "end of a long text": ((str, "a" * 500), (str, "a" * 499 + "b"), "hash"),
     "unchanged": (PRICE, PRICE, None),
     "order of a set": ((set[int], {0, 8}), (set[int], {8, 0}), None),
     "added": (None, PRICE, None),
@@ -101,6 +101,16 @@ def test_default_is_stored_once_and_is_not_restored(caplog, source: str) -> None
     notes, history, result = deploy(caplog, PRICE, HIGHER_PRICE, source)
     stored = [record.defaults for _time_ms, row in history.rows if (record := step_record.decode(row)).defaults]
     assert (len(notes), stored, result) == (1, [{"Quote.cents": "1000"}], "Quote(cents=1200)")
+
+
+@pytest.mark.parametrize("wrap", [str, str.encode, lambda text: {"token": text}, lambda text: [text]])
+def test_string_is_neither_stored_nor_logged(caplog, wrap: Any) -> None:
+    hint = type(wrap(""))
+    notes, history, _result = deploy(caplog, (hint, wrap("hunter2")), (hint, wrap("hunter3")))
+    (stored,) = [record.defaults for _time_ms, row in history.rows if (record := step_record.decode(row)).defaults]
+    assert len(notes) == 1
+    assert '"' not in stored["Quote.cents"]
+    assert "hunter" not in f"{stored} {notes} {caplog.text}"
 
 
 @pytest.mark.parametrize(("codec", "count"), [(JsonCodec(), 1), (JsonCodec(store_defaults=False), 0), (Wrapper(), 0)])
