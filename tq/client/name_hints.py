@@ -160,6 +160,8 @@ class AttributeHints:
     if not TYPE_CHECKING:  # A visible __getattr__ would make type checkers accept every attribute.
 
         def __getattr__(self, name: str) -> Any:
+            if (inherited := getattr(super(), "__getattr__", None)) is not None:  # A subclass can have a later base.
+                return inherited(name)
             hint = self._attribute_hints.get(name)
             if hint is None:
                 # Repeating the lookup raises Python's own error, including one from inside a property.

@@ -110,6 +110,16 @@ def test_autodiscovery_gets_advice() -> None:
         App().autodiscover_tasks()  # type: ignore[attr-defined]
 
 
+def test_advice_does_not_hide_the_attributes_of_a_later_base_class() -> None:
+    class Settings:
+        def __getattr__(self, name: str) -> str:
+            return {"region": "eu"}.get(name) or object.__getattribute__(self, name)
+
+    class ConfiguredApp(App, Settings): ...
+
+    assert ConfiguredApp().region == "eu"
+
+
 def test_pipe_gets_advice_unless_the_other_operand_accepts_it() -> None:
     class Pipeline:
         def __ror__(self, first: object) -> object:
