@@ -15,30 +15,65 @@ from typer.core import TyperCommand, TyperGroup
 from tq.cli.options.filters import FilterOptions
 
 TOPICS: Final = {
-    "Run": ("dev", "worker", "broker", "web", "outbox"),
-    "Tasks": (
-        "submit",
-        "status",
-        "list",
-        "explain",
-        "stream",
-        "values",
-        "complete",
-        "signal",
-        "cancel",
-        "retry",
-        "run-again",
-        "resolve",
-        "purge",
-        "jobs",
-    ),
-    "Queues and schedules": ("queues", "queue-depth", "limits", "cron", "hooks"),
-    "Monitoring": ("workers", "failures", "events", "history", "stats"),
-    "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore", "compact"),
-    "Security": ("keys", "certs", "audit"),
-    "Testing": ("replay", "verify", "bench"),
+    "Run": {
+        "dev": "Run a broker and a worker for local development.",
+        "worker": "Run a worker that executes your tasks.",
+        "broker": "Run a broker (one node of a cluster).",
+        "web": "Serve the web UI and the HTTP API.",
+        "outbox": "Relay tasks from a transactional outbox to the brokers.",
+    },
+    "Tasks": {
+        "submit": "Submit a task.",
+        "status": "Show a task's state, result and attempts.",
+        "list": "List and filter tasks.",
+        "explain": "Explain a task's current state and suggest what to do.",
+        "stream": "Stream the partial results of a running task.",
+        "values": "Show or follow a task's stored values.",
+        "complete": "Complete a promise, such as an approval.",
+        "signal": "Send a signal to a task.",
+        "cancel": "Cancel queued or running tasks.",
+        "retry": "Retry dead, cancelled, expired or skipped tasks.",
+        "run-again": "Rerun a finished task as a new task.",
+        "resolve": "List paused durable tasks, or continue them.",
+        "purge": "Permanently delete finished tasks.",
+        "jobs": "List or stop bulk retry, purge and cancel operations.",
+    },
+    "Queues and schedules": {
+        "queues": "List, pause, resume and configure queues.",
+        "queue-depth": "Chart the pending tasks in each queue by priority.",
+        "limits": "List, override, pause or resume named limits.",
+        "cron": "List and manage periodic task schedules.",
+        "hooks": "List or remove completion hooks.",
+    },
+    "Monitoring": {
+        "workers": "List connected workers, or shut one down gracefully.",
+        "failures": "Summarize failed tasks by error and code location.",
+        "events": "Stream task events as they happen.",
+        "history": "Chart task throughput and run times.",
+        "stats": "Show a node's counters and metrics.",
+    },
+    "Cluster": {
+        "cluster-status": "Show the health of the cluster and its nodes.",
+        "cluster": "Add, remove, upgrade or rebuild nodes; change the leader.",
+        "doctor": "Diagnose problems with a node and its cluster.",
+        "config": "Create, validate and show a broker's configuration.",
+        "backup": "Back up a running cluster to a file.",
+        "restore": "Create a new cluster from a backup.",
+        "compact": "Return a stopped node's unused disk space.",
+    },
+    "Security": {
+        "keys": "List, create, rotate and revoke API keys.",
+        "certs": "Create TLS certificates for a cluster.",
+        "audit": "Show the audit log.",
+    },
+    "Testing": {
+        "replay": "Check that local code can continue the unfinished durable tasks.",
+        "verify": "Test tq's guarantees on simulated clusters.",
+        "bench": "Benchmark tq on this machine.",
+    },
 }
-"""All top-level commands, by their section in ``tq --help``. ``main.py`` loads the commands that are listed here."""
+"""All top-level commands and their summaries, by section in ``tq --help``. ``main.py`` loads these commands."""
+SUMMARIES: Final = {name: summary for commands in TOPICS.values() for name, summary in commands.items()}
 CONNECTION_FLAGS: Final = frozenset(
     {"--brokers", "--api-key-file", "--api-key", "--ca-file", "--insecure", "--timeout"}
 )

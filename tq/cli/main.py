@@ -5,14 +5,15 @@ from __future__ import annotations
 import logging
 import sys
 import warnings
+from collections.abc import Iterable
 from importlib import import_module
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
 from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
-from tq.cli.help_layout import TOPICS, Root, apply_layout
+from tq.cli.help_layout import SUMMARIES, Root, apply_layout
 
 SHARED_MODULES = {
     "status": "tasks",
@@ -23,8 +24,10 @@ SHARED_MODULES = {
     "audit": "keys",
 }
 """The modules of the commands that do not have one with their own name."""
-COMMANDS = {name: SHARED_MODULES.get(name, name.replace("-", "_")) for names in TOPICS.values() for name in names}
+COMMANDS = {name: SHARED_MODULES.get(name, name.replace("-", "_")) for name in SUMMARIES}
 """The module in ``tq.cli.commands`` that defines each command."""
+GROUPS = frozenset({"jobs", "queues", "limits", "cron", "hooks", "workers", "cluster", "config", "keys", "certs"})
+"""The commands that have subcommands. Shell completion lists them last."""
 EPILOG = (
     "Run tq COMMAND --help for a command's options and examples.\n\n"
     "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 cluster unreachable, 4 access denied."
@@ -41,11 +44,54 @@ def _print_version(is_requested: bool) -> None:
         raise typer.Exit
 
 
-def new_app(command_name: str = "") -> typer.Typer:
-    """Build the application. If ``command_name`` is a known command, load only its module, which is a third faster."""
+def new_app(first_argument: str | None = None) -> typer.Typer:
+    """Build the application, and import only the command modules that a command line with ``first_argument`` needs.
+
+    Without ``first_argument``, every command is loaded, so that the caller can inspect them all.
+    """
+    if first_argument is None:
+        return _load_commands(dict.fromkeys(COMMANDS.values()))
+    if first_argument in COMMANDS:
+        return _load_commands([COMMANDS[first_argument]])
+    return _list_commands()
+
+
+def _load_commands(modules: Iterable[str]) -> typer.Typer:
+    """Build an application with the commands that these modules define."""
+    app = _new_root(Root)
+    for module in modules:
+        import_module(f"tq.cli.commands.{module}").register(app)
+    for command in app.registered_commands:
+        command.short_help = SUMMARIES[str(command.name)]
+    for group in app.registered_groups:
+        group.short_help = SUMMARIES[str(group.name)]
+    apply_layout(app)
+    return app
+
+
+def _list_commands() -> typer.Typer:
+    """Build an application with a placeholder for each command, which is enough to list, suggest and complete names."""
+    app = _new_root(_RootWithPlaceholders)
+    modules = list(COMMANDS.values())
+    # This is the order in which Typer lists the loaded commands.
+    for name in sorted(COMMANDS, key=lambda name: (name in GROUPS, modules.index(COMMANDS[name]))):
+        app.command(name, short_help=SUMMARIES[name])(lambda: None)
+    return app
+
+
+class _RootWithPlaceholders(Root):
+    """The ``tq`` command, which replaces a placeholder before that command runs or its arguments are completed."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if (name := args[0]) in COMMANDS:
+            self.add_command(typer.main.get_group(new_app(name)).commands[name])
+        return super().resolve_command(ctx, args)
+
+
+def _new_root(cls: type[Root]) -> typer.Typer:
     app = typer.Typer(
         name="tq",
-        cls=Root,
+        cls=cls,
         no_args_is_help=True,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
@@ -67,10 +113,6 @@ def new_app(command_name: str = "") -> typer.Typer:
         if context.obj is None:
             context.obj = CliEnv()
 
-    modules = [COMMANDS[command_name]] if command_name in COMMANDS else dict.fromkeys(COMMANDS.values())
-    for module in modules:
-        import_module(f"tq.cli.commands.{module}").register(app)
-    apply_layout(app)
     return app
 
 
@@ -96,8 +138,7 @@ def main(command: str = "", **defaults: str) -> None:
     logging.getLogger("tq.client.waiting").setLevel(logging.ERROR)  # Commands explain their own waits.
     warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
-        # The first argument is the command's name, so that only that command's module is imported.
-        app = new_app(*arguments[:1])
+        app = new_app(arguments[0] if arguments else "")
         # Without explicit arguments, Typer reads ``sys.argv`` and expands its wildcards on Windows.
         app(args=arguments if command else None, prog_name="tq", default_map={command: defaults})
     except SystemExit as end:

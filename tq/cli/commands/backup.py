@@ -46,7 +46,7 @@ File = Annotated[
 
 
 def register(app: typer.Typer) -> None:
-    app.command("backup", short_help="Back up a running cluster to a file.")(backup)
+    app.command("backup")(backup)
 
 
 @reports_errors

@@ -11,7 +11,6 @@ from tq.cli.base import reports_errors
 def register(app: typer.Typer) -> None:
     app.command(
         "bench",
-        short_help="Benchmark tq on this machine.",
         add_help_option=False,  # The benchmark's own argument parser handles --help.
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )(run)

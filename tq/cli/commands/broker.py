@@ -15,7 +15,7 @@ from tq.cli.startup import permanent_imports
 
 
 def register(app: typer.Typer) -> None:
-    app.command("broker", short_help="Run a broker (one node of a cluster).")(run)
+    app.command("broker")(run)
 
 
 @reports_errors

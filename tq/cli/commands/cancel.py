@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    app.command("cancel", short_help="Cancel queued or running tasks.")(cancel)
+    app.command("cancel")(cancel)
 
 
 @reports_errors

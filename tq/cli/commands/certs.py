@@ -50,7 +50,7 @@ def register(app: typer.Typer) -> None:
     )
     group.command("ca", short_help="Create a certificate authority (CA) for a cluster.")(ca)
     group.command("issue", short_help="Issue a TLS certificate for a node.")(issue)
-    app.add_typer(group, name="certs", short_help="Create TLS certificates for a cluster.")
+    app.add_typer(group, name="certs")
 
 
 @reports_errors

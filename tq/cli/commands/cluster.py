@@ -89,7 +89,7 @@ StatusReport = tuple[ClusterStatus, list["Problem"]]
 
 
 def register(app: typer.Typer) -> None:
-    app.command("cluster-status", short_help="Show the health of the cluster and its nodes.")(status)
+    app.command("cluster-status")(status)
     group = typer.Typer(
         help="Add, remove, upgrade and rebuild cluster nodes, or transfer leadership.\n\nExample: tq cluster "
         "wait-ready",
@@ -103,11 +103,7 @@ def register(app: typer.Typer) -> None:
     group.command("add", short_help="Add nodes to the cluster.")(cluster_members.add)
     group.command("remove", short_help="Remove nodes from the cluster.")(cluster_members.remove)
     group.command("rebuild", short_help="Rebuild a node whose data is lost or corrupt.")(cluster_rebuild.rebuild)
-    app.add_typer(
-        group,
-        name="cluster",
-        short_help="Add, remove, upgrade or rebuild nodes; change the leader.",
-    )
+    app.add_typer(group, name="cluster")
 
 
 @reports_errors

@@ -19,7 +19,7 @@ from tq.util.quantities import format_bytes
 
 
 def register(app: typer.Typer) -> None:
-    app.command("compact", short_help="Return a stopped node's unused disk space.")(compact)
+    app.command("compact")(compact)
 
 
 @reports_errors

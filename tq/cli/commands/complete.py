@@ -17,7 +17,7 @@ NOT_AWAITED_WARNING = (
 
 
 def register(app: typer.Typer) -> None:
-    app.command("complete", short_help="Complete a promise, such as an approval.")(complete)
+    app.command("complete")(complete)
 
 
 @reports_errors

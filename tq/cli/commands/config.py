@@ -39,7 +39,7 @@ def register(app: typer.Typer) -> None:
     group.command("init", short_help="Create configuration files for a node or a cluster.")(init)
     group.command("check", short_help="Validate a broker's configuration.")(check)
     group.command("show", short_help="Show every setting's value and source.")(show_all)
-    app.add_typer(group, name="config", short_help="Create, validate and show a broker's configuration.")
+    app.add_typer(group, name="config")
 
 
 @reports_errors

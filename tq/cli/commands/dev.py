@@ -31,7 +31,7 @@ CLUSTER_SIZES = (1, 3, 5, 7)
 
 
 def register(app: typer.Typer) -> None:
-    app.command("dev", short_help="Run a broker and a worker for local development.")(run)
+    app.command("dev")(run)
 
 
 @reports_errors

@@ -42,7 +42,7 @@ def _complete_kind(prefix: str) -> list[str]:
 
 
 def register(app: typer.Typer) -> None:
-    app.command("events", short_help="Stream task events as they happen.")(events)
+    app.command("events")(events)
 
 
 @reports_errors

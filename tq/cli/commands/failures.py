@@ -43,7 +43,7 @@ UNSHORTENED_COLUMNS = ("error", "place")
 
 
 def register(app: typer.Typer) -> None:
-    app.command("failures", short_help="Summarize failed tasks by error and code location.")(failures)
+    app.command("failures")(failures)
 
 
 @reports_errors

@@ -32,7 +32,7 @@ RUN_TIME_INTERVALS = 12
 
 
 def register(app: typer.Typer) -> None:
-    app.command("history", short_help="Chart task throughput and run times.")(history)
+    app.command("history")(history)
 
 
 @reports_errors

@@ -19,7 +19,7 @@ def register(app: typer.Typer) -> None:
     group.callback()(list_hooks)
     group.command("list", hidden=True)(list_hooks)
     group.command("remove")(remove)
-    app.add_typer(group, name="hooks", short_help="List or remove completion hooks.")
+    app.add_typer(group, name="hooks")
 
 
 @reports_errors

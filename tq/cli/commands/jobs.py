@@ -47,7 +47,7 @@ def register(app: typer.Typer) -> None:
     group.command("list", hidden=True)(jobs)
     group.command("show")(show_job)
     group.command("stop")(stop)
-    app.add_typer(group, name="jobs", short_help="List or stop bulk retry, purge and cancel operations.")
+    app.add_typer(group, name="jobs")
 
 
 @reports_errors

@@ -63,8 +63,8 @@ def register(app: typer.Typer) -> None:
     group.command("new")(new)
     group.command("rotate")(rotate)
     group.command("revoke")(revoke)
-    app.add_typer(group, name="keys", short_help="List, create, rotate and revoke API keys.")
-    app.command("audit", short_help="Show the audit log.")(audit)
+    app.add_typer(group, name="keys")
+    app.command("audit")(audit)
 
 
 # ---- list ----------------------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ def register(app: typer.Typer) -> None:
     group.command("list", hidden=True)(list_limits)
     for name, function in (("show", show), ("set", set_), ("unset", unset), ("pause", pause), ("resume", resume)):
         group.command(name)(function)
-    app.add_typer(group, name="limits", short_help="List, override, pause or resume named limits.")
+    app.add_typer(group, name="limits")
 
 
 @reports_errors

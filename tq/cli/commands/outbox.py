@@ -16,9 +16,7 @@ from tq.errors import ConfigError
 def register(app: typer.Typer) -> None:
     # The command rejects extra arguments itself, because the parser's message would quote a password in them.
     settings = {"allow_extra_args": True}
-    app.command(
-        "outbox", short_help="Relay tasks from a transactional outbox to the brokers.", context_settings=settings
-    )(outbox)
+    app.command("outbox", context_settings=settings)(outbox)
 
 
 @reports_errors

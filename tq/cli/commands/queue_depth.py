@@ -36,7 +36,7 @@ TERMINAL_COLUMNS = ("pending_total", *PRIORITY_RANGES, "running", "oldest", "sch
 
 
 def register(app: typer.Typer) -> None:
-    app.command("queue-depth", short_help="Chart the pending tasks in each queue by priority.")(depth)
+    app.command("queue-depth")(depth)
 
 
 @reports_errors

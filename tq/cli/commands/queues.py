@@ -49,7 +49,7 @@ def register(app: typer.Typer) -> None:
     group.command("pause")(pause)
     group.command("resume")(resume)
     group.command("set")(set_queue)
-    app.add_typer(group, name="queues", short_help="List, pause, resume and configure queues.")
+    app.add_typer(group, name="queues")
 
 
 # ---- list ----------------------------------------------------------------------------------------------

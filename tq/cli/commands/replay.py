@@ -44,7 +44,7 @@ DEAD_TASKS_MAX: Final = 1_000
 
 
 def register(app: typer.Typer) -> None:
-    app.command("replay", short_help="Check that local code can continue the unfinished durable tasks.")(replay)
+    app.command("replay")(replay)
 
 
 @reports_errors

@@ -22,7 +22,7 @@ PAGE_TASKS: Final = 500
 
 
 def register(app: typer.Typer) -> None:
-    app.command("resolve", short_help="List paused durable tasks, or continue them.")(resolve)
+    app.command("resolve")(resolve)
 
 
 @reports_errors

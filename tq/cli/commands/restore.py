@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    app.command("restore", short_help="Create a new cluster from a backup.")(restore)
+    app.command("restore")(restore)
 
 
 @reports_errors

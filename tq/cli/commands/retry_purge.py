@@ -59,8 +59,8 @@ AsOf = Annotated[
 
 
 def register(app: typer.Typer) -> None:
-    app.command("retry", short_help="Retry dead, cancelled, expired or skipped tasks.")(retry)
-    app.command("purge", short_help="Permanently delete finished tasks.")(purge)
+    app.command("retry")(retry)
+    app.command("purge")(purge)
 
 
 @reports_errors

@@ -16,7 +16,7 @@ POSITIONS_SHOWN: Final = 10
 
 
 def register(app: typer.Typer) -> None:
-    app.command("run-again", short_help="Rerun a finished task as a new task.")(run_again)
+    app.command("run-again")(run_again)
 
 
 @reports_errors

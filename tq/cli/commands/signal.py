@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    app.command("signal", short_help="Send a signal to a task.")(signal)
+    app.command("signal")(signal)
 
 
 @reports_errors

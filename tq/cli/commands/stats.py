@@ -25,7 +25,7 @@ from tq.cli.output.watch import fetch_and_print
 
 
 def register(app: typer.Typer) -> None:
-    app.command("stats", short_help="Show a node's counters and metrics.")(stats)
+    app.command("stats")(stats)
 
 
 @reports_errors

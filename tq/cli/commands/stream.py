@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    app.command("stream", short_help="Stream the partial results of a running task.")(stream)
+    app.command("stream")(stream)
 
 
 @reports_errors

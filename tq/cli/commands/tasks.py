@@ -100,8 +100,8 @@ ATTEMPT_COLUMNS = ("attempt", "outcome", "ended_at", "took", "error", "worker", 
 
 
 def register(app: typer.Typer) -> None:
-    app.command("status", short_help="Show a task's state, result and attempts.")(status)
-    app.command("list", short_help="List and filter tasks.")(list_tasks)
+    app.command("status")(status)
+    app.command("list")(list_tasks)
 
 
 # ---- status --------------------------------------------------------------------------------------------

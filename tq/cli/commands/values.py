@@ -14,7 +14,7 @@ from tq.cli.output.values import print_value, to_json
 
 
 def register(app: typer.Typer) -> None:
-    app.command("values", short_help="Show or follow a task's stored values.")(values)
+    app.command("values")(values)
 
 
 @reports_errors

@@ -24,7 +24,7 @@ CLUSTER_SIZES = (3, 5, 7)
 
 
 def register(app: typer.Typer) -> None:
-    app.command("verify", short_help="Test tq's guarantees on simulated clusters.")(run)
+    app.command("verify")(run)
 
 
 @reports_errors

@@ -18,7 +18,7 @@ DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
 
 
 def register(app: typer.Typer) -> None:
-    app.command("web", short_help="Serve the web UI and the HTTP API.")(web)
+    app.command("web")(web)
 
 
 @reports_errors

@@ -21,7 +21,7 @@ from tq.util.app_loading import IS_DEV_VARIABLE
 
 
 def register(app: typer.Typer) -> None:
-    app.command("worker", short_help="Run a worker that executes your tasks.")(run)
+    app.command("worker")(run)
 
 
 @reports_errors

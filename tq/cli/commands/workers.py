@@ -48,7 +48,7 @@ def register(app: typer.Typer) -> None:
     group.callback()(workers)
     group.command("list", hidden=True)(workers)
     group.command("drain")(drain)
-    app.add_typer(group, name="workers", short_help="List connected workers, or shut one down gracefully.")
+    app.add_typer(group, name="workers")
 
 
 @reports_errors
