@@ -107,6 +107,18 @@ def until_exists(path: Path, process: subprocess.Popen[bytes]) -> None:
             continue
 
 
+def test_collector_skips_tq_but_runs_for_the_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "collected.py").write_text(
+        f"import gc\nassert gc.isenabled() and gc.get_freeze_count() > 10_000\nfrom {MODULE} import *\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    wire = Wire(module="collected")
+    try:
+        assert wire.receive()[:2] == [pipe_protocol.READY, None]
+    finally:
+        wire.end()
+
+
 def test_child_reports_readiness_and_outcomes(wire: Wire) -> None:
     assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN, pipe_protocol.BACKOFF]
     for _ in range(2):
