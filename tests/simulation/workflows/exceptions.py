@@ -45,17 +45,22 @@ def may_not_finish(history: History, handler: Call) -> bool:
     """
     if any(run.call == handler and run.is_disturbed for run in history.runs):
         return True
-    is_awaited = any(parent.way == "awaits" for parent in history.parents_of(handler))
+    is_durable = any(parent.way != "returns" for parent in history.parents_of(handler))
     groups = [item for item in walk(history.case.workflow) if isinstance(item, Group) and item.failed != "stop"]
-    return is_awaited and any(handler in calls_in(member) for group in groups for member in group.members)
+    return is_durable and any(handler in calls_in(member) for group in groups for member in group.members)
 
 
 def was_never_received(history: History, call: Call) -> bool:
     """After an attempt that did not report its workflow, the next one receives the parts' failures first.
 
-    Its function may handle them, so only a further retry repairs them.
+    Its function may handle them, so only a further retry repairs them. The same applies to a durable task that was
+    cancelled before it received them.
     """
-    return any(parent.name in history.unreported for parent in history.parents_of(call))
+    was_cancelled = history.cancelled_s is not None
+    return any(
+        parent.name in history.unreported or (was_cancelled and parent.way != "returns")
+        for parent in history.parents_of(call)
+    )
 
 
 def is_needed_by_another_caller(history: History, call: Call) -> bool:

@@ -24,8 +24,16 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         check(seed)
 
 
-def test_members_are_added_after_the_tolerant_group_before_them_has_failed():
-    check(868)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(868, id="members follow a tolerant group that has already failed"),
+        pytest.param(3047, id="a keyed step is reused without the group before it"),
+        pytest.param(3116, id="a nested group is closed before its retry"),
+    ],
+)
+def test_rare_cases(seed):
+    check(seed)
 
 
 @pytest.mark.parametrize(

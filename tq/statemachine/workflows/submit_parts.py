@@ -20,6 +20,7 @@ from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
 from tq.statemachine.workflows import group, parked_work, records, repeated_requests, retry_parts, sharing
 from tq.statemachine.workflows.dependencies import mark_parents
+from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.records import Cancellation, Part, Workflow
 from tq.store import keys
 from tq.store.tables import Table
@@ -78,12 +79,20 @@ def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: Workflo
             if isinstance(part, Task) and part.is_stopping:
                 message = "a task that this workflow reuses is still stopping after its cancellation. Try again"
                 return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000)
-            is_cancelled = part.state is State.CANCELLED if isinstance(part, Task) else part.is_cancelled
-            if is_cancelled and records.is_own_part(ctx.txn, creator.id, part.id):
+            if _is_cancelled_part(ctx, creator, part.id):
                 reused[part.id] = creator
     for id, creator in reused.items():
+        # A part that follows a step which is not reused would run without it. The submission conflicts with that part.
+        earlier = [parent for parent, _condition in read_edges(ctx.txn, id) if parent not in reused]
+        if any(_is_cancelled_part(ctx, creator, parent) for parent in earlier):
+            continue
         retry_parts.restart_part(ctx, creator, Part(0, id, PartRole.STEP), 0, retry_purge.retry_task)
     return None
+
+
+def _is_cancelled_part(ctx: ApplyContext, workflow: Workflow, id: bytes) -> bool:
+    part = (load(ctx, id) or group.load(ctx, id)) if records.is_own_part(ctx.txn, workflow.id, id) else None
+    return part is not None and (part.state is State.CANCELLED if isinstance(part, Task) else part.is_cancelled)
 
 
 def _find_original(ctx: ApplyContext, spec: Spec) -> Task | None:
@@ -99,6 +108,9 @@ def _record(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch, items
     if workflow.owner != owner or not batch.first_number <= workflow.part_count < PARTS_MAX - len(batch.parts):
         return
     workflow = workflow._replace(cancellation=Cancellation.NONE)
+    # This request can close a nested group before the retry of its cancelled submission has reached it.
+    closed = [id for id, _name, open_ms, *_ in command.groups if open_ms is None] if stored else []
+    txn.delete_many(Table.KEYS, map(keys.reopening, closed))
     if owner:
         workflow = workflow._replace(since_ms=must_load(ctx, owner).started_ms, is_replayed=command.parent == owner)
     if not workflow.is_submitted:
