@@ -85,7 +85,7 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
         item = load(ctx, part.id) or mirrors.load_original(ctx, part.id)
         if item is not None and item.state not in FINAL_STATES:
             is_cancelled = request.is_direct and part.id == workflow.last_step
-            if not is_cancelled and _may_cancel(ctx, workflow, item, request):
+            if not is_cancelled and _may_cancel(ctx, workflow, item):
                 if part.is_error_handler and request.spares_handlers:
                     is_needed, next_row = True, None
                 else:
@@ -100,13 +100,13 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
     return max(1, limits.GROUP_WORK_COST * len(parts)), rest
 
 
-def _may_cancel(ctx: ApplyContext, workflow: Workflow, item: Task | Group, request: CancelRequest) -> bool:
+def _may_cancel(ctx: ApplyContext, workflow: Workflow, item: Task | Group) -> bool:
     """Return whether neither the creator of a part nor a group that it has joined still needs it."""
     if item.member is not None and not sharing.is_in_cancelled_group(ctx, item):
         return False
     creator = records.find_creator(ctx.txn, item)
-    if creator is None:  # The function may have started the task with `submit` before it used it as a step.
-        return request.since_ms is not None and item.created_ms >= request.since_ms
+    if creator is None:
+        return False
     is_from_same_task = bool(workflow.owner) and creator.owner == workflow.owner
     return creator.id == workflow.id or is_from_same_task or bool(creator.cancellation)
 

@@ -17,6 +17,7 @@ from tq import limits
 from tq.errors import TqError
 from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_RETRIED, load, notify_children
 from tq.statemachine.workflows import dependencies, dependency_edges, group, mirrors, parked_work, records, sharing
@@ -49,17 +50,22 @@ def retry(ctx: ApplyContext, record: Group, delay_ms: int, *, is_alone: bool = F
     may_have_stopping_members = is_stopping or record.pending_retries
     if is_stopping:
         record.is_cancelled = False
+        _reopen(ctx, record)
         notify_children(ctx, record, PARENT_RETRIED)
         mirrors.follow(ctx, record)
     elif record.state in FINAL_STATES:
         resume(ctx, record)
-    if (open_ms := ctx.txn.get(Table.KEYS, keys.reopening(record.id))) is not None:
-        ctx.txn.delete(Table.KEYS, keys.reopening(record.id))
-        record.open_ms = keys.unpack_u64(open_ms)
-        group.set_timer(ctx, record, record.open_ms)
     record.pending_retries += 1
     group.queue_member_work(ctx, record, group.AWAIT_STOP if may_have_stopping_members else group.RESTART, delay_ms)
     return None
+
+
+def _reopen(ctx: ApplyContext, record: Group) -> None:
+    """Let a group accept its remaining members again if it was cancelled during its submission."""
+    if ctx.state_format >= OWNERSHIP_FORMAT and (open_ms := ctx.txn.get(Table.KEYS, keys.reopening(record.id))):
+        ctx.txn.delete(Table.KEYS, keys.reopening(record.id))
+        record.open_ms = keys.unpack_u64(open_ms)
+        group.set_timer(ctx, record, record.open_ms)
 
 
 def resume(ctx: ApplyContext, record: Group) -> None:
@@ -71,6 +77,7 @@ def resume(ctx: ApplyContext, record: Group) -> None:
     group.clear_timer(ctx, record)
     record.state, record.reason, record.ended_ms = State.RUNNING, 0, 0
     record.is_cancelled = record.is_abandoned = record.is_purging = False
+    _reopen(ctx, record)
     # The enclosing group resumes too, and it must not retry its own dependents either.
     if record.is_retried_alone and record.member is not None:
         group.mark_retried_alone(ctx, record.member)

@@ -18,7 +18,7 @@ from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
-from tq.statemachine.workflows import group, parked_work, records, repeated_requests, retry_parts, sharing
+from tq.statemachine.workflows import group, group_parts, parked_work, records, repeated_requests, retry_parts, sharing
 from tq.statemachine.workflows.dependencies import mark_parents
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.records import Cancellation, Part, Workflow
@@ -35,6 +35,8 @@ def submit_parts(ctx: ApplyContext, command: SubmitParts) -> object:
         error := validate_owner(ctx, batch.owner) or _restart_keyed_parts(ctx, command, batch)
     ):
         return error
+    if batch.owner is not None:
+        _reopen_nested_groups(ctx, command, batch.workflow)
     if (items := repeated_requests.find_items(ctx.txn, batch.workflow, command)) is not None:
         _record(ctx, command, batch, items)
         task_count = len(command.specs)
@@ -90,6 +92,19 @@ def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: Workflo
     return None
 
 
+def _reopen_nested_groups(ctx: ApplyContext, command: SubmitParts, workflow_id: bytes) -> None:
+    """Retry the cancelled groups that a resumed submission extends, before the retry around them has reached them."""
+    for id, *_ in command.groups:
+        record = None if ctx.txn.get(Table.KEYS, keys.reopening(id)) is None else group.load(ctx, id)
+        if record is None:
+            continue
+        *nested, outermost = [record, *sharing.iter_enclosing(ctx, record)]
+        if not outermost.is_cancelled and records.is_own_part(ctx.txn, workflow_id, outermost.id):
+            for each in reversed(nested):
+                if each.is_cancelled:
+                    group_parts.retry(ctx, each, 0)
+
+
 def _is_cancelled_part(ctx: ApplyContext, workflow: Workflow, id: bytes) -> bool:
     part = (load(ctx, id) or group.load(ctx, id)) if records.is_own_part(ctx.txn, workflow.id, id) else None
     return part is not None and (part.state is State.CANCELLED if isinstance(part, Task) else part.is_cancelled)
@@ -108,9 +123,6 @@ def _record(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch, items
     if workflow.owner != owner or not batch.first_number <= workflow.part_count < PARTS_MAX - len(batch.parts):
         return
     workflow = workflow._replace(cancellation=Cancellation.NONE)
-    # This request can close a nested group before the retry of its cancelled submission has reached it.
-    closed = [id for id, _name, open_ms, *_ in command.groups if open_ms is None] if stored else []
-    txn.delete_many(Table.KEYS, map(keys.reopening, closed))
     if owner:
         workflow = workflow._replace(since_ms=must_load(ctx, owner).started_ms, is_replayed=command.parent == owner)
     if not workflow.is_submitted:

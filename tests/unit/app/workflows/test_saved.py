@@ -326,18 +326,6 @@ def test_task_that_only_follows_a_member_does_not_keep_it_running():
         assert rig.calls == ["cleanup"]
 
 
-def test_step_that_the_function_has_also_submitted_is_cancelled():
-    def build(rig):
-        keyed = rig.step.options(idempotency_key="first")
-        keyed.submit("a")
-        return keyed.task("a").then(rig.step.task("b"))
-
-    with shop(build) as rig:
-        start(rig, build, "returned").cancel()
-        finish(rig)
-        assert rig.calls == []
-
-
 def test_failed_submission_of_a_group_spares_a_shared_member(monkeypatch):
     monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
     with shop(None) as rig:
