@@ -82,10 +82,12 @@ def apply_headers(
         return spec, f"the exception {type(error).__name__}"
     finally:
         _TRACED.reset(token)
-    # Only a header can tell the task about such a change, and tq cannot know which one does.
+    # Only a header can tell the task about such a change, so the headers that come with it must be ignored too.
+    describing: list[str] = []
     if headers != before and _differs("payload", spec, result) and not _differs("content_type", spec, result):
-        names = ", ".join(repr(name) for name in changed)
-        return spec, f"a change of `payload` and the headers {names} (add unrelated headers in a separate middleware)"
+        unrelated = _find_unrelated_headers(hook, attrs.evolve(spec, payload=result.payload, headers=dict(before)))
+        describing = [name for name in changed if name not in unrelated]
+        headers = before | {name: value for name, value in headers.items() if name not in describing}
     is_keyed = spec.idempotency_key is not None
     if route is Route.SCHEDULE or (is_keyed and route is not Route.TEST):
         headers = before  # The broker compares a keyed task later, when no client can resolve a conflict.
@@ -95,6 +97,12 @@ def apply_headers(
             name: headers[name] for name in headers if name in volatile or old.get(name) == new.get(name)
         }
     extended = spec if headers == before else attrs.evolve(spec, headers=headers)
+    if describing:
+        names = ", ".join(map(repr, describing))
+        return (
+            extended,
+            f"a change of `payload` and the headers {names} (add unrelated ones in separate middleware)",
+        )
     removed = [name for name in before if name not in after and not name.startswith(_OWN_PREFIX)]
     omitted = [name for name, value in changed.items() if headers.get(name) != value and name not in traced]
     if options := [name for name in attrs.fields_dict(TaskSpec) if name != "headers" and _differs(name, spec, result)]:
@@ -104,6 +112,18 @@ def apply_headers(
     if omitted or removed:
         return extended, f"a change of the header {[*omitted, *removed][0]!r}"
     return extended, None
+
+
+def _find_unrelated_headers(hook: Callable[[TaskSpec], TaskSpec], changed: TaskSpec) -> set[str]:
+    """Return the headers that a hook sets even if it leaves the payload as it is, given a task that it has changed."""
+    before = dict(changed.headers or {})
+    try:
+        result = hook(changed)
+    except Exception:  # noqa: BLE001 - middleware can raise anything, and the caller reports the ignored headers
+        return set()
+    if _differs("payload", changed, result):
+        return set()
+    return {name for name, value in (result.headers or {}).items() if before.get(name) != value}
 
 
 def _check_headers(headers: dict[str, str]) -> None:

@@ -391,17 +391,20 @@ def test_volatile_headers_must_not_be_one_string():
 
 @pytest.mark.parametrize("route", [Route.COMPENSATION, Route.SIGNAL, Route.TEST])
 @pytest.mark.parametrize(
-    ("changes", "gets_header"),
+    ("change", "gets_header"),
     [
-        ({"payload": b"packed"}, False),
-        ({"payload": b"packed", "content_type": "packed"}, True),
-        ({"priority": 1}, True),
+        pytest.param(lambda payload: {"payload": payload.hex().encode()}, False, id="encoded"),
+        pytest.param(lambda payload: {"payload": b"key"} if len(payload) > 3 else None, False, id="offloaded"),
+        pytest.param(lambda payload: {"payload": b"packed", "content_type": "packed"}, True, id="new content type"),
+        pytest.param(lambda payload: {"payload": payload.replace(b"ai", b"**")}, True, id="masked"),
+        pytest.param(lambda payload: {"priority": 1}, True, id="unchanged"),
     ],
 )
-def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, changes, gets_header, caplog):
+def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, change, gets_header, caplog):
     class Pack(ClientMiddleware):
         def before_submit(self, spec):
-            return attrs.evolve(spec, headers={**(spec.headers or {}), "packed": "1"}, **changes)
+            changes = change(spec.payload)
+            return attrs.evolve(spec, headers={**(spec.headers or {}), "packed": "1"}, **changes) if changes else spec
 
     for middleware in itertools.permutations([SendTenant(), Pack()]):
         caplog.clear()
