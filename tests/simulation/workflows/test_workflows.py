@@ -30,6 +30,7 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         pytest.param(868, id="members follow a tolerant group that has already failed"),
         pytest.param(3047, id="a keyed step is reused without the group before it"),
         pytest.param(3116, id="a nested group is closed before its retry"),
+        pytest.param(5392, id="a completed group contains a tolerated failure"),
     ],
 )
 def test_rare_cases(seed):

@@ -1,7 +1,7 @@
 """Finds out whether a worker can soon get a task although none is ready now, which keeps a burst worker running.
 
 The entry that finishes a task does not contain all of its consequences. Later entries update its dependents, submit its
-hook and start its compensations. A rate limit or a filling batch also holds tasks back that nobody asked to delay.
+hook and start its compensations. A rate limit or a filling batch also holds tasks back that have no delay.
 
 An empty claim followed by a fixed pause was rejected, because no pause is long enough on a busy cluster.
 """
