@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal
 
@@ -359,8 +360,9 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
     if len(versions) == 1:
         versions = {f"{node['version']} ({node['revision']})" for node in nodes if node.get("revision")}
     if len(versions) > 1:
+        ordered = sorted(versions, key=lambda name: ([*map(int, re.findall(r"\d+", name.partition(" ")[0]))], name))
         text = (
-            f"The nodes run different versions ({' and '.join(sorted(versions))}). New features become available when "
+            f"The nodes run different versions ({' and '.join(ordered)}). New features become available when "
             "all nodes are upgraded"
         )
         yield Problem("versions", "today", text, action="upgrade the remaining nodes", command=STATUS_COMMAND)
