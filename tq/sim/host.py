@@ -371,9 +371,8 @@ class Host:
             self.identity.end_bootstrap_delay()
         self._attach_if_formed()
         self._deliver_delayed(now_ms)
-        for client in self.clients:
-            if client.has_broker_input:
-                client.serve()
+        if self.broker is not None:
+            self.broker.run_batch(self._serve_clients)
         if self.broker is not None and (self._is_woken or self.wake_ms <= now_ms):
             self._run_main_loop(now_ms)
         if self.broker is not None and self.tick_ms <= now_ms:
@@ -402,6 +401,11 @@ class Host:
         for client in self.clients:
             while client.is_reading and client.take() and not client.is_closed:
                 client.connection.flush()
+
+    def _serve_clients(self) -> None:
+        for client in self.clients:
+            if client.has_broker_input:
+                client.serve()
 
     def _run_main_loop(self, now_ms: int) -> None:
         """Run iterations of the Raft node's main loop until it is idle, and schedule the next one.
