@@ -251,9 +251,9 @@ class BrokerRig:
         return bool(replies._jobs) and replies._poll_deadline is None
 
     def _pass(self) -> bool:
-        moved = False
-        for peer in list(self.peers):
-            moved |= self._serve(peer)
+        served: list[bool] = []
+        self.broker.run_batch(lambda: served.extend(map(self._serve, list(self.peers))))
+        moved = any(served)
         moved |= self.passes.run_once() or self._can_continue_a_reply()
         for peer in list(self.peers):
             if peer.is_reading and peer.socket.to_client:

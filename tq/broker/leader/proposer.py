@@ -129,6 +129,10 @@ class Proposer:
             retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
         )
 
+    def count_merged(self, count: int) -> None:
+        """Add ``count`` commands to the statistics, which were merged into another one before it was queued."""
+        self._command_count += count
+
     @property
     def taken_count(self) -> int:
         """The number of accepted commands that have left the queue."""

@@ -28,6 +28,7 @@ from tq.statemachine.commands import Command, Submit
 Done = Callable[[object, int], None]
 
 SMALL_TASKS_MAX: Final = 16
+MERGEABLE_FORMAT: Final = 1
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
@@ -71,7 +72,7 @@ def _can_merge(command: Submit) -> bool:
 
     A submission that needs a newer format can have dependencies between its tasks, which are validated per request.
     """
-    return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == 1
+    return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == MERGEABLE_FORMAT
 
 
 class _ResultSplitter:
