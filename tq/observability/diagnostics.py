@@ -459,7 +459,8 @@ def _report_pauses(queue: Queue) -> Iterator[Problem]:
             f"{pluralize(group['count'], 'durable task')} paused in queue {queue.name}: "
             f"{group['name']} raised {group['error']}"
         )
-        action, command = "deploy a fix, and the tasks continue automatically", f"tq explain {group['example']}"
+        action = "deploy a fix, and the tasks continue automatically"
+        command = quote_command("tq explain {}", group["example"])
         yield Problem("error_pause", "now", text, queue.name, group["since"], action, command, count=group["count"])
     count = queue.diverged - sum(group["count"] for group in groups)
     if count <= 0:
@@ -486,14 +487,16 @@ def _report_failing_steps(queue: Queue) -> Iterator[Problem]:
             f"for up to {group['tries']:,} tries: {group['error'].rpartition('.')[2]}"
         )
         urgency: Urgency = "now" if group["count"] >= FAILING_COUNT_MIN else "today"
-        action, command = "find the cause, and the steps continue automatically", f"tq explain {group['example']}"
+        action = "find the cause, and the steps continue automatically"
+        command = quote_command("tq explain {}", group["example"])
         yield Problem("failing_steps", urgency, text, queue.name, None, action, command, count=group["count"])
 
 
 def _report_shared_key(queue: str, view: SharedKeyView) -> Problem:
     tasks = f"{pluralize(view['count'], 'task')} of type {view['type']} in queue {queue}"
     text = f"Another unfinished task holds the unique key of {tasks}"
-    action, command = "if only one of each pair may run, cancel the other", f"tq explain {view['example']}"
+    action = "if only one of each pair may run, cancel the other"
+    command = quote_command("tq explain {}", view["example"])
     return Problem("shared_key", "now", text, queue, None, action, command, count=view["count"])
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.util.quantities import pluralize
+from tq.util.shell_quote import command
 from tq.util.submission_log import get_submission_logger
 
 
@@ -12,5 +13,5 @@ def warn_shared_keys(count: int, example: str = "") -> None:
         "tq: retried %s whose unique key another unfinished task holds. Both tasks now run, and a signal to the key "
         "reaches only one. If that is not intended, cancel one of them. `%s` shows them.",
         pluralize(count, "task"),
-        f"tq explain {example}" if count == 1 and example else "tq list --state live --unique-key held",
+        command("tq explain {}", example) if count == 1 and example else "tq list --state live --unique-key held",
     )
