@@ -14,21 +14,24 @@ from tq.store.tables import Table
 STOPPING_POLL_MS: Final = 250
 
 
-def park(ctx: ApplyContext, id: bytes, work: list[Any]) -> bool:
+def park(ctx: ApplyContext, id: bytes, work: list[Any], due_ms: int = 0) -> bool:
     """Keep the work item of a task or group until ``wake`` is called. Return whether it has replaced another item."""
     has_replaced = ctx.txn.delete(Table.KEYS, keys.parked_work(id))
-    ctx.txn.put(Table.KEYS, keys.parked_work(id), cbor.dumps(work))
+    ctx.txn.put(Table.KEYS, keys.parked_work(id), cbor.dumps([due_ms, work]))
     return has_replaced
 
 
 def poll(ctx: ApplyContext, id: bytes, work: list[Any], wait_ms: int = STOPPING_POLL_MS) -> bool:
     """Park a work item for ``wait_ms``. The result is that of ``park``."""
-    ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, ctx.time_ms + wait_ms, id), b"")
-    return park(ctx, id, work)
+    due_ms = ctx.time_ms + wait_ms
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, due_ms, id), b"")
+    return park(ctx, id, work, due_ms)
 
 
 def wake(ctx: ApplyContext, id: bytes) -> None:
-    """Queue the parked work item of a task or group, if it has one."""
+    """Queue the parked work item of a task or group if it is due. A replaced item may have left a timer."""
     if (raw := ctx.txn.get(Table.KEYS, keys.parked_work(id))) is not None:
-        ctx.txn.delete(Table.KEYS, keys.parked_work(id))
-        group.queue_work(ctx, cbor.loads(raw))
+        due_ms, work = cbor.loads(raw)
+        if due_ms <= ctx.time_ms:
+            ctx.txn.delete(Table.KEYS, keys.parked_work(id))
+            group.queue_work(ctx, work)

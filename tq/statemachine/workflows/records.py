@@ -19,7 +19,7 @@ waits for is its *reported* workflow. A record lasts until its owner and its own
 | returned_workflows(owner), position | the workflow's ID                                                |
 | reported_workflow(owner)            | the workflow's ID                                                |
 | reopening(group)                    | ``open_ms`` of a group that was cancelled during its submission  |
-| parked_work(task or group)          | a work item of a retry that is waiting (``parked_work.py``)      |
+| parked_work(task or group)          | the due time and work item of a retry (``parked_work.py``)       |
 
 Low-level submissions and older clients leave no record. Their tasks keep the rules of ``tasks/cancel.py`` and
 ``delegation.py``, which follow dependencies and compare creation times.

@@ -287,6 +287,8 @@ def test_delayed_retry_leaves_the_order_key_free_until_it_is_due():
         first = plan.submit()
         finish(rig)
         rig.broken, rig.calls = set(), []
+        first.retry(delay=60)
+        first.cancel()
         first.retry(delay=3600)
         rig.broker.worker(rig.app, queues=["steps"])
         assert plan.submit().result(timeout=60) == "publish"
