@@ -8,6 +8,7 @@ because setting them was the only way to give it a tenant.
 from __future__ import annotations
 
 import enum
+import json
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
@@ -82,12 +83,10 @@ def apply_headers(
         return spec, f"the exception {type(error).__name__}"
     finally:
         _TRACED.reset(token)
-    # Only a header can tell the task about such a change, so the headers that come with it must be ignored too.
-    describing: list[str] = []
-    if headers != before and _differs("payload", spec, result) and not _differs("content_type", spec, result):
-        unrelated = _find_unrelated_headers(hook, attrs.evolve(spec, payload=result.payload, headers=dict(before)))
-        describing = [name for name in changed if name not in unrelated]
-        headers = before | {name: value for name, value in headers.items() if name not in describing}
+    # Only a header can tell the task about such a change, and tq cannot know which one does.
+    if headers != before and _is_repackaged(spec, result):
+        names = ", ".join(repr(name) for name in changed)
+        return spec, f"a change of `payload` and the headers {names} (add unrelated headers in a separate middleware)"
     is_keyed = spec.idempotency_key is not None
     if route is Route.SCHEDULE or (is_keyed and route is not Route.TEST):
         headers = before  # The broker compares a keyed task later, when no client can resolve a conflict.
@@ -97,12 +96,6 @@ def apply_headers(
             name: headers[name] for name in headers if name in volatile or old.get(name) == new.get(name)
         }
     extended = spec if headers == before else attrs.evolve(spec, headers=headers)
-    if describing:
-        names = ", ".join(map(repr, describing))
-        return (
-            extended,
-            f"a change of `payload` and the headers {names} (add unrelated ones in separate middleware)",
-        )
     removed = [name for name in before if name not in after and not name.startswith(_OWN_PREFIX)]
     omitted = [name for name, value in changed.items() if headers.get(name) != value and name not in traced]
     if options := [name for name in attrs.fields_dict(TaskSpec) if name != "headers" and _differs(name, spec, result)]:
@@ -114,16 +107,18 @@ def apply_headers(
     return extended, None
 
 
-def _find_unrelated_headers(hook: Callable[[TaskSpec], TaskSpec], changed: TaskSpec) -> set[str]:
-    """Return the headers that a hook sets even if it leaves the payload as it is, given a task that it has changed."""
-    before = dict(changed.headers or {})
+def _is_repackaged(spec: TaskSpec, result: TaskSpec) -> bool:
+    """Return whether a hook has made the payload unreadable under its content type, as compression does.
+
+    A payload that is still a JSON object with all of its keys can be read as before, as after masking a value.
+    """
+    if not _differs("payload", spec, result) or _differs("content_type", spec, result):
+        return False
     try:
-        result = hook(changed)
-    except Exception:  # noqa: BLE001 - middleware can raise anything, and the caller reports the ignored headers
-        return set()
-    if _differs("payload", changed, result):
-        return set()
-    return {name for name, value in (result.headers or {}).items() if before.get(name) != value}
+        old, new = json.loads(spec.payload), json.loads(result.payload)
+    except (ValueError, TypeError, RecursionError):
+        return True
+    return not (isinstance(old, dict) and isinstance(new, dict) and old.keys() <= new.keys())
 
 
 def _check_headers(headers: dict[str, str]) -> None:

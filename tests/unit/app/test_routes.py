@@ -394,7 +394,7 @@ def test_volatile_headers_must_not_be_one_string():
     ("change", "gets_header"),
     [
         pytest.param(lambda payload: {"payload": payload.hex().encode()}, False, id="encoded"),
-        pytest.param(lambda payload: {"payload": b"key"} if len(payload) > 3 else None, False, id="offloaded"),
+        pytest.param(lambda payload: {"payload": b'{"file": "1"}'}, False, id="offloaded"),
         pytest.param(lambda payload: {"payload": b"packed", "content_type": "packed"}, True, id="new content type"),
         pytest.param(lambda payload: {"payload": payload.replace(b"ai", b"**")}, True, id="masked"),
         pytest.param(lambda payload: {"priority": 1}, True, id="unchanged"),
@@ -403,11 +403,11 @@ def test_volatile_headers_must_not_be_one_string():
 def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, change, gets_header, caplog):
     class Pack(ClientMiddleware):
         def before_submit(self, spec):
-            changes = change(spec.payload)
-            return attrs.evolve(spec, headers={**(spec.headers or {}), "packed": "1"}, **changes) if changes else spec
+            return attrs.evolve(spec, headers={**(spec.headers or {}), "packed": "1"}, **change(spec.payload))
 
+    plain = b'{"text": "plain"}'
     for middleware in itertools.permutations([SendTenant(), Pack()]):
         caplog.clear()
-        spec = MiddlewareChain(middleware).add_headers(TaskSpec("retract", b"plain"), route)
-        assert (spec.payload, spec.headers["tenant"], "packed" in spec.headers) == (b"plain", "public", gets_header)
+        spec = MiddlewareChain(middleware).add_headers(TaskSpec("retract", plain), route)
+        assert (spec.payload, spec.headers["tenant"], "packed" in spec.headers) == (plain, "public", gets_header)
         assert ("'packed'" in caplog.text) != gets_header
