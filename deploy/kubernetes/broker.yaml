@@ -1,6 +1,6 @@
 # Three brokers, and the updater that replaces their pods.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 5ab569bde1148508).
+# Generated from deploy/helm/tq by `make manifests` (checksum 0f03829144ab4740).
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

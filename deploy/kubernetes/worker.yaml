@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 69aba6ba0aff54bc).
+# Generated from deploy/helm/tq by `make manifests` (checksum 90c0de7c18b754f9).
 ---
 apiVersion: apps/v1
 kind: Deployment
