@@ -102,6 +102,7 @@ RULES = [
     ),
     Rule("step:failing plain-task", Differs(("error.cause",)), "reference/durable.md#steps-in-a-plain-task"),
     Rule("value:recorded plain-task", Differs(("value unchanged",)), "reference/durable.md#rules-for-stored-values"),
+    Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("patched pause:run-new", Differs(("patched",)), "durable/deploying.md#versioning"),
     Rule(f"outbox {DEDUPLICATED}", Differs(OUTBOX_HANDLE), "reference/outbox.md#delivery"),
     Rule("outbox key:idempotency", Differs(WAIT_RESULT), "reference/outbox.md#delivery"),

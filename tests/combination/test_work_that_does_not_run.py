@@ -173,9 +173,7 @@ CASES = {
     "correct timedelta": Case(
         lambda b: submit(b, not_before=tomorrow(b), deadline=timedelta(days=2)), "scheduled", "delayed"
     ),
-    "the queue's expiry": Case(
-        after(queue(expires_in=60), delay=DAY), "scheduled", "`expires_in`", "never due", "broker"
-    ),
+    "the queue's expiry": Case(after(queue(expires_in=60), delay=DAY), "scheduled", "delayed"),
     "expiry after a dependency": Case(
         lambda b: child_of(plain(), not_before=tomorrow(b), expires_in=60)(b),
         "scheduled",
