@@ -198,7 +198,8 @@ class _Scenario(ClientMiddleware):
 
     def after_submit(self, spec: Any, submitted: Any) -> None:
         """Interrupt a parent's attempt in the middle of its submission, if the case asks for that."""
-        self._history.submitted.update(spec.tags or ())
+        if submitted.error is None:
+            self._history.submitted.update(spec.tags or ())
         try:
             attempt = current()
         except NotInHandler:  # The client is submitting.
