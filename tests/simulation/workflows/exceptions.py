@@ -39,11 +39,11 @@ def handles_its_parents_cancellation(history: History, handler: Call) -> bool:
 
 
 def may_not_finish(history: History, handler: Call) -> bool:
-    """A handler that a cancellation has interrupted need not run again.
+    """A handler that a cancellation has interrupted need not run again, and neither need the handlers after it.
 
     A durable task can also fail, and cancel its children, before the handler of a skipped member has started.
     """
-    if any(run.call == handler and run.is_disturbed for run in history.runs):
+    if any(run.call.name in history.handlers and run.is_disturbed for run in history.runs):
         return True
     is_durable = any(parent.way != "returns" for parent in history.parents_of(handler))
     groups = [item for item in walk(history.case.workflow) if isinstance(item, Group) and item.failed != "stop"]
@@ -124,3 +124,9 @@ def is_ambiguous(workflow: Chain) -> bool:
                     if isinstance(last.work, Group) and (last.work.failed != policy or (earlier and policy != "stop")):
                         return True
     return False
+
+
+def may_share_its_id(workflow: Chain) -> bool:
+    """A workflow has the ID of its last step. If other callers share that step, ``app.workflow(id)`` rejects the ID."""
+    last = workflow.steps[-1].work
+    return isinstance(last, Call) and last.is_shared

@@ -13,6 +13,7 @@ import pytest
 from tests.simulation.workflows.bystanders import Bystanders
 from tests.simulation.workflows.cases import LEASE_S, Action, Case
 from tests.simulation.workflows.evaluation import Outcome, format_value
+from tests.simulation.workflows.exceptions import may_share_its_id
 from tests.simulation.workflows.history import History
 from tests.simulation.workflows.oracle import Oracle, Violation
 from tests.simulation.workflows.program import OTHERS, PARENTS, PARTS, UNSUCCESSFUL, Program
@@ -115,7 +116,7 @@ class _Scenario(ClientMiddleware):
     def _handle(self, is_by_id: bool) -> Any:
         """Return the original handle, or the one that another process would get from the saved ID."""
         root = self._case.root
-        if not is_by_id or (root and root.way == "awaits"):
+        if not is_by_id or (root and root.way == "awaits") or may_share_its_id(self._case.workflow):
             return self._original
         handle = self._program.app.workflow(self._original.id)
         handle.progress()

@@ -31,6 +31,7 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         pytest.param(3047, id="a keyed step is reused without the group before it"),
         pytest.param(3116, id="a nested group is closed before its retry"),
         pytest.param(5392, id="a completed group contains a tolerated failure"),
+        pytest.param(11269, id="a step is still in its cleanup at the retry"),
     ],
 )
 def test_rare_cases(seed):
