@@ -32,6 +32,7 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         pytest.param(3116, id="a nested group is closed before its retry"),
         pytest.param(5392, id="a completed group contains a tolerated failure"),
         pytest.param(11269, id="a step is still in its cleanup at the retry"),
+        pytest.param(22221, id="a member after a tolerant group was cancelled during its first submission"),
     ],
 )
 def test_rare_cases(seed):
