@@ -12,12 +12,11 @@ import json
 import math
 import random
 import selectors
-import socket
 import tempfile
 import time
 from array import array
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -27,24 +26,21 @@ from tq import limits
 from tq.bench.app_tasks import record_start, save_starts
 from tq.bench.measurements import Measurement, format_figure, get_percentile
 from tq.bench.processes import ProcessFailed
+from tq.bench.submitters import CONNECTIONS, Connection, Requests
 from tq.bench.testbed import OVERTIME_SECONDS
 from tq.bench.tls_testbed import TlsBenchCluster
-from tq.client.core import IN_FLIGHT_MAX
-from tq.client.ids import IdGenerator
 from tq.model import task_spec
 from tq.net.options import ConnectionOptions
-from tq.protocol import messages as m
-from tq.protocol.connection import ClientConnection, State
-from tq.protocol.peer import ConnectionLost, build_hello, expect_hello_reply, receive_messages
-from tq.system import RealClock, RealRandom
+from tq.protocol.peer import ConnectionLost
 
 RATES: Final = (250, 1_000, 2_000, 3_000, 4_000, 5_000, 7_000, 10_000, 20_000)
-CONNECTIONS: Final = 64
 WARM_UP_SECONDS: Final = 0.5
 # A rate is sustained if 99% of the offered tasks are accepted and started within these times.
 SUBMIT_MS_MAX: Final = 50
 START_MS_MAX: Final = 100
 _ORDER: Final = json.dumps({f"field{number}": "x" * 36 for number in range(20)})
+_DUE_PLACEHOLDER: Final = b"@" * 18  # Each request replaces it with its planned arrival, padded to the same length.
+_PAYLOAD: Final = b'{"due_s":%b,"order":%b}' % (_DUE_PLACEHOLDER, _ORDER.encode())
 
 
 @attrs.frozen
@@ -118,44 +114,6 @@ def measure_rate(nodes: int, rate: int, seconds: float) -> Point:
     )
 
 
-class _Connection:
-    """A non-blocking connection that uses far less CPU time than a ``Client``, because the machine is shared."""
-
-    def __init__(self, options: ConnectionOptions) -> None:
-        assert options.tls is not None
-        address = options.addresses[0]
-        self.socket = options.tls.wrap(socket.create_connection(address, OVERTIME_SECONDS), address)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket.do_handshake()
-        self.in_flight: dict[int, float] = {}  # The planned arrival times, by request ID.
-        self._protocol = ClientConnection()
-        self._unsent = b""
-        self.send(build_hello("tq bench", options.read_auth()))
-        while self._protocol.state is not State.OPEN:
-            for message in self.receive()[:1]:
-                expect_hello_reply(message)
-        self.socket.setblocking(False)
-
-    @property
-    def has_capacity(self) -> bool:
-        return not self._unsent and len(self.in_flight) < IN_FLIGHT_MAX
-
-    def send(self, message: m.Message) -> None:
-        self._unsent = self._protocol.send(message)
-        self.flush()
-
-    def flush(self) -> None:
-        with suppress(BlockingIOError):
-            while self._unsent:
-                self._unsent = self._unsent[self.socket.send(self._unsent) :]
-
-    def receive(self) -> list[m.Message]:
-        try:
-            return list(receive_messages(self._protocol, self.socket.recv(limits.SOCKET_READ_BYTES)))
-        except BlockingIOError:  # Only part of a TLS record has arrived.
-            return []
-
-
 class _Load:
     """Submits tasks at random times. A task whose connection is full counts as offered, but is never sent."""
 
@@ -166,7 +124,7 @@ class _Load:
         self._seconds = seconds
         self._start_s = math.inf
         self._offered = 0
-        self._ids = IdGenerator(RealClock(), RealRandom())
+        self._requests = Requests(task_spec.Spec(b"", record_start.name, _PAYLOAD))
 
     def is_measured(self, time_s: float) -> bool:
         return self._start_s <= time_s < self._start_s + self._seconds
@@ -177,34 +135,28 @@ class _Load:
 
     def run(self, options: ConnectionOptions) -> None:
         with ExitStack() as stack, selectors.DefaultSelector() as selector:
-            connections = [_Connection(options) for _ in range(CONNECTIONS)]
+            connections = [Connection(options) for _ in range(CONNECTIONS)]
             for connection in connections:
                 selector.register(stack.enter_context(connection.socket), selectors.EVENT_READ, connection)
-            due_s, request_ids = time.monotonic(), itertools.count(1)
+            due_s, turns = time.monotonic(), itertools.cycle(connections)
             self._start_s = due_s + WARM_UP_SECONDS
             # The load continues until the last measured task has had time to start.
             while (now_s := time.monotonic()) < self._start_s + self._seconds + WARM_UP_SECONDS:
                 while due_s <= now_s:
-                    rid = next(request_ids)
-                    self._submit(connections[rid % CONNECTIONS], rid, due_s)
+                    self._submit(next(turns), due_s)
                     due_s += random.expovariate(self._rate)
                 for key, _events in selector.select(due_s - time.monotonic()):
                     self._read_responses(key.data)
 
-    def _submit(self, connection: _Connection, rid: int, due_s: float) -> None:
+    def _submit(self, connection: Connection, due_s: float) -> None:
         self._offered += self.is_measured(due_s)
         if connection.has_capacity:
-            payload = f'{{"due_s":{due_s},"order":{_ORDER}}}'.encode()
-            spec = task_spec.Spec(self._ids.take(1)[0].to_bytes(limits.ID_BYTES), record_start.name, payload)
-            connection.in_flight[rid] = due_s
-            connection.send(m.SubmitTask(rid, [task_spec.encode(spec)]))
+            rid, frame = self._requests.build()
+            connection.submit(rid, frame.replace(_DUE_PLACEHOLDER, b"%18.6f" % due_s, 1), due_s)
 
-    def _read_responses(self, connection: _Connection) -> None:
-        for message in connection.receive():
-            if isinstance(message, m.SubmitReply | m.ErrorReply) and message.rid is not None:
-                due_s = connection.in_flight.pop(message.rid)
-                if isinstance(message, m.ErrorReply) or message.items != [0]:
-                    self.rejected += 1
-                elif self.is_measured(due_s):
-                    self.latencies.append(time.monotonic() - due_s)
-        connection.flush()
+    def _read_responses(self, connection: Connection) -> None:
+        for due_s, rejection in connection.receive():
+            if rejection is not None:
+                self.rejected += 1
+            elif self.is_measured(due_s):
+                self.latencies.append(time.monotonic() - due_s)

@@ -9,26 +9,20 @@ returns the number of tasks and the duration of each request.
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
-import selectors
-import socket
-import struct
 import time
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import attrs
 
 from tq import Client, TaskSpec
+from tq.bench import submitters
 from tq.bench.app_tasks import app, call
 from tq.bench.measurements import summarize_latencies
-from tq.model import cbor, task_spec
-from tq.protocol import messages
+from tq.model import task_spec
+from tq.net.options import ConnectionOptions
 
-HEADER = struct.Struct(">IB")
-RECEIVE_BYTES = 1 << 16
 READY = "ready"
 GATE_POLL_SECONDS = 0.005
 BACKLOG_MAX = 4_000
@@ -72,7 +66,7 @@ def main() -> None:
     parser.add_argument("--gate", type=Path, required=True, help="file to wait for, which contains the start time")
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--batch", type=int, default=1)
-    parser.add_argument("--connections", type=int, default=64)
+    parser.add_argument("--connections", type=int, default=submitters.CONNECTIONS)
     parser.add_argument("--payload-bytes", type=int, default=100)
     parser.add_argument("--priority", type=int, default=150)
     options = parser.parse_args()
@@ -193,111 +187,13 @@ def count_pending(client: Client) -> int:
 # ---- many connections from one thread --------------------------------------------------------------
 
 
-class _Connection:
-    """A minimal non-blocking protocol connection with one request in flight."""
-
-    def __init__(self, address: str) -> None:
-        host, _, port = address.rpartition(":")
-        self.socket = socket.create_connection((host, int(port)))
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.sent_at = 0.0
-        self._buffer = bytearray()
-        # The fields are the request ID, the lowest and highest version, the client's name, its features and
-        # credentials.
-        self._send(messages.Hello.TYPE, [0, messages.PROTOCOL_VERSION, messages.PROTOCOL_VERSION, "tq-bench", [], None])
-        self.wait_frame(messages.HelloReply.TYPE)
-        self.socket.setblocking(False)
-
-    def submit(self, encoded_spec: bytes, request_id: int) -> None:
-        self.sent_at = time.perf_counter()
-        # The fields are the request ID, the tasks and the `atomic` flag.
-        self._send(messages.SubmitTask.TYPE, [request_id, [encoded_spec], False])
-
-    def receive(self) -> bytes | None:
-        """Read the available data and return the next complete frame (type and body), or None."""
-        try:
-            data = self.socket.recv(RECEIVE_BYTES)
-        except BlockingIOError:
-            return None
-        if not data:
-            raise ConnectionError("the broker closed the connection")
-        self._buffer += data
-        return self._pop_frame()
-
-    def wait_frame(self, type_expected: int) -> None:
-        """Block until the next frame arrives. Raises ConnectionError unless it has the expected message type."""
-        while (frame := self._pop_frame()) is None:
-            data = self.socket.recv(RECEIVE_BYTES)
-            if not data:
-                raise ConnectionError("the broker closed the connection")
-            self._buffer += data
-        if frame[0] != type_expected:
-            raise ConnectionError(f"expected message {type_expected:#x}, got {frame[0]:#x}: {cbor.loads(frame[1:])!r}")
-
-    def _pop_frame(self) -> bytes | None:
-        """Remove the next frame from the buffer and return it without its 4-byte length, or None if it is
-        incomplete.
-        """
-        if len(self._buffer) < 4:
-            return None
-        length = int.from_bytes(self._buffer[:4], "big")
-        if len(self._buffer) < 4 + length:
-            return None
-        frame = bytes(self._buffer[4 : 4 + length])
-        del self._buffer[: 4 + length]
-        return frame
-
-    def _send(self, kind: int, fields: list[object]) -> None:
-        """Send one frame: its length, one byte for the message type (``kind``), and the fields as CBOR."""
-        body = cbor.dumps(fields)
-        self.socket.sendall(HEADER.pack(1 + len(body), kind) + body)
-
-
 def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
     """Keep one single-task submission in flight on each of many connections."""
-    connections = [_Connection(plan.address.partition(",")[0]) for _ in range(plan.connections)]
-    tasks = iter_encoded_specs(plan)
-    times: list[float] = []
-    request_ids = itertools.count(1)
-    with selectors.DefaultSelector() as selector:
-        for connection in connections:
-            selector.register(connection.socket, selectors.EVENT_READ, connection)
-        end = plan.wait_for_start()
-        for connection in connections:
-            connection.submit(next(tasks), next(request_ids))
-        while time.monotonic() < end:
-            for key, _events in selector.select(1.0):
-                connection = key.data
-                frame = connection.receive()
-                if frame is None:
-                    continue
-                times.append(time.perf_counter() - connection.sent_at)
-                _check_created(frame)
-                connection.submit(next(tasks), next(request_ids))
-    for connection in connections:
-        connection.socket.close()
+    options = ConnectionOptions(plan.address)
+    requests = submitters.Requests(task_spec.Spec(b"", plan.type, plan.payload, priority=plan.priority))
+    callers = [submitters.TaskCaller(options, requests) for _ in range(plan.connections)]
+    times = submitters.submit_concurrently(callers, plan.wait_for_start())
     return len(times), times
-
-
-def _check_created(frame: bytes) -> None:
-    """Raise ConnectionError unless the frame is a submit response whose only outcome is 0, which means "created"."""
-    # The first byte is the message type. The body is `[request ID, log index, outcomes]`.
-    body = cbor.loads(frame[1:])
-    if frame[0] != messages.SubmitReply.TYPE or body[2] != [0]:
-        raise ConnectionError(f"the task was not created. The broker responded with {frame[0]:#x} {body!r}")
-
-
-def iter_encoded_specs(plan: LoadPlan) -> Iterator[bytes]:
-    """Yield encoded task specs with time-ordered IDs, like those that the client generates.
-
-    Each ID is a UUIDv7: the time in milliseconds, the version and variant bits, and a counter with a random start.
-    """
-    base = uuid.uuid4().int & ((1 << 60) - 1)
-    for number in itertools.count():
-        value = ((time.time_ns() // 1_000_000) << 80) | (7 << 76) | (2 << 62) | ((base + number) & ((1 << 62) - 1))
-        yield task_spec.encode(
-            task_spec.Spec(value.to_bytes(16, "big"), plan.type, plan.payload, priority=plan.priority)
-        )
 
 
 KINDS = {
