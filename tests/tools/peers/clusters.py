@@ -8,14 +8,16 @@ from contextlib import ExitStack
 from functools import partial
 from importlib.metadata import version
 
-from tests.tools.peers import rabbitmq, rounds, tasks
+from tests.tools.peers import many_submitters, rabbitmq, rounds, tasks
 from tests.tools.peers.common import tq
 from tests.tools.peers.tasks import Peer, Testbed
 from tests.tools.peers.zones import Zones, verify_delays
 from tq.bench.processes import Sandbox
+from tq.bench.submitters import CONNECTIONS
 
 NODES = 3
 TQ, RABBITMQ = "tq, three nodes", "RabbitMQ, three nodes"
+MANY_SUBMITTERS = f"{CONNECTIONS} submitters"
 ZONES_COLUMNS = {"Single submissions (tasks/s)": ",.0f", **tasks.LATENCY_COLUMNS}
 DELAY_COLUMNS = {
     "Added round trip (ms)": ".2f",
@@ -27,9 +29,9 @@ DELAY_COLUMNS = {
 
 def loopback_table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for nodes without added delays."""
-    results = _alternate(lambda name, sandbox: Testbed(_peer(name, None), sandbox).measure, only, round_count)
-    yield from rounds.format_medians(results, tasks.COLUMNS)
-    yield from _format_ratios(results, tasks.RATIO_HEADINGS)
+    results = _alternate(_start_on_loopback, only, round_count)
+    yield from rounds.format_medians(results, {**tasks.COLUMNS, f"{MANY_SUBMITTERS} (tasks/s)": ",.0f"})
+    yield from _format_ratios(results, (*tasks.RATIO_HEADINGS, MANY_SUBMITTERS))
     yield from _format_versions(round_count)
 
 
@@ -51,6 +53,13 @@ def _peer(name: str, zones: Zones | None) -> Peer:
         return Peer(name, "on_tq", tasks.TQ_WORKER, partial(tq, count=NODES, zones=zones))
     worker = [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"]
     return Peer(name, "on_rabbitmq", worker, partial(rabbitmq.start, count=NODES, zones=zones))
+
+
+def _start_on_loopback(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
+    """Start a system, and return a function that measures one round: ``tasks.COLUMNS``, then ``MANY_SUBMITTERS``."""
+    testbed = Testbed(_peer(name, None), sandbox)
+    connect = many_submitters.connect_to_tq if name == TQ else many_submitters.connect_to_rabbitmq
+    return lambda: (*testbed.measure(), testbed.submit_concurrently(connect))
 
 
 def _start_in_zones(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:

@@ -12,7 +12,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
@@ -21,6 +21,7 @@ import attrs
 
 from tests.tools.peers import rabbitmq, rounds
 from tests.tools.peers.common import ROOT, Runs, tq
+from tq.bench import submitters
 from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
 SECONDS = 3.0
@@ -109,6 +110,16 @@ class Testbed:
         with self._start_submitter(SECONDS) as submitter:
             count, fastest_ms = submitter.communicate()[0].split()
         return int(count), float(fastest_ms)
+
+    def submit_concurrently(self, connect: Callable[[str], Sequence[submitters.Caller]]) -> float:
+        """Submit for ``SECONDS`` without a worker, and return the tasks per second. Every task must run afterwards."""
+        callers = connect(self._address)
+        count = len(submitters.submit_concurrently(callers, time.monotonic() + SECONDS))
+        worker = self._start_worker()
+        self._runs.wait(count + len(callers), worker)
+        self._runs.discard_until_quiet()  # The previous worker may have left unacknowledged tasks behind.
+        stop(worker)
+        return count / SECONDS
 
     def drain(self, count: int) -> float:
         """Run the ``count`` tasks from ``submit_singly`` on a new worker, and return the tasks per second."""
