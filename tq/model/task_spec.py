@@ -186,6 +186,11 @@ def parse_each(encoded_tasks: Sequence[bytes]) -> list[Spec | TqError]:
     return [_new_tuple(Spec, (*row, *options)) for row, options in zip(rows, all_options, strict=True)]
 
 
+def parse_valid(encoded_tasks: Sequence[bytes]) -> dict[int, Spec]:
+    """Return the well-formed tasks by position. The state machine reports what is wrong with the others."""
+    return {at: spec for at, spec in enumerate(map(_parse_or_error, encoded_tasks)) if isinstance(spec, Spec)}
+
+
 def split_payload(raw: bytes) -> tuple[bytes, bytes] | None:
     """Split a valid encoded task without decoding it, and return its template and its payload.
 

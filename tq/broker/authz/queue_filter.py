@@ -269,7 +269,7 @@ def _redact_wait(txn: ReadTxn, requester: Requester, wait: WaitBody) -> WaitBody
 
 
 def find_hidden_specs(
-    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], group_ids: Sequence[bytes] = ()
+    txn: ReadTxn, requester: Requester, tasks: Mapping[int, task_spec.Spec], group_ids: Sequence[bytes] = ()
 ) -> dict[int, TqError]:
     """Return an error, by position, for each task that a restricted caller may not submit.
 
@@ -279,11 +279,7 @@ def find_hidden_specs(
     hidden: dict[int, TqError] = {}
     parents: dict[int, list[bytes]] = {}
     submitted_ids = set(group_ids)
-    for position, raw in enumerate(specs):
-        try:
-            task = task_spec.parse(raw)
-        except TqError:
-            continue  # The state machine reports the malformed task.
+    for position, task in tasks.items():
         if denied := requester.principal.queues.find_hidden(restricted_names(task)):
             hidden[position] = queue_denied_error(requester.principal, denied)
             continue

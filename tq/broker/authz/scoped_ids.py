@@ -10,7 +10,7 @@ hash matches a task in the request, which proves that it was in the same queue.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -50,7 +50,7 @@ def is_hidden_id(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
 
 
 def find_conflicting_specs(
-    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], now_ms: int
+    txn: ReadTxn, requester: Requester, tasks: Mapping[int, task_spec.Spec], now_ms: int
 ) -> dict[int, TqError]:
     """Return errors, by position, for the submitted tasks whose ID or unique key belongs to a hidden task.
 
@@ -60,7 +60,7 @@ def find_conflicting_specs(
     """
     return {
         position: name_conflict()
-        for position, task in _parse_valid(specs)
+        for position, task in tasks.items()
         if is_hidden_id(txn, requester, queries.unique_holder(txn, task, now_ms) or task.id)
     }
 
@@ -74,7 +74,7 @@ def find_orphans(
     would still refer to their IDs. The state machine looks an ID up in all queues, so it could link a dependent to a
     task that the caller's API key may not see. The dependents are therefore rejected too.
     """
-    tasks = dict(_parse_valid(specs))
+    tasks = task_spec.parse_valid(specs)
     dependents: dict[bytes, list[int]] = {}
     for position, task in tasks.items():
         for parent, _on in task.depends_on:
@@ -98,7 +98,7 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
 
     @cache
     def content_hashes() -> frozenset[bytes]:
-        return frozenset([content_hash(task) for _place, task in _parse_valid(specs)])
+        return frozenset(map(content_hash, task_spec.parse_valid(specs).values()))
 
     def filter_item(item: Any) -> Any:
         """Return one task's submission result, or a generic conflict if the result would reveal a task in a hidden
@@ -144,12 +144,3 @@ def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.S
     if isinstance(error, NotFound) and tombstone is not None and tombstone.has_content(content_hash(promise)):
         return error
     return name_conflict() if isinstance(error, (Conflict, NotFound)) else error
-
-
-def _parse_valid(specs: Sequence[bytes]) -> Iterator[tuple[int, task_spec.Spec]]:
-    """Yield the position and the parsed form of each well-formed spec."""
-    for position, raw in enumerate(specs):
-        try:
-            yield position, task_spec.parse(raw)
-        except TqError:
-            continue  # The state machine reports what is wrong with it.

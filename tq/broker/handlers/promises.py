@@ -14,7 +14,7 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import TqError
 from tq.model.enums import Outcome
-from tq.model.task_spec import Spec, parse
+from tq.model.task_spec import Spec, parse, parse_valid
 from tq.protocol import messages as m
 from tq.statemachine.commands import Settle
 from tq.statemachine.durable import references
@@ -80,7 +80,7 @@ class PromiseHandlers:
         # The promise may have to be created, so check it like a submission. It must not be too complex, contain a
         # secret, be for a queue that the caller may not see, or reuse the ID of a task in such a queue.
         check_value_count("promise", [promise], len(promise))
-        rejected = secret_scan.check_specs([promise]) or find_hidden_specs(txn, requester, [promise])
+        rejected = secret_scan.check_specs([promise]) or find_hidden_specs(txn, requester, parse_valid([promise]))
         if rejected:
             raise rejected[0]
         promise_spec = parse(promise)

@@ -19,7 +19,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.handlers.parent_task import can_retain_for
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
-from tq.model.task_spec import Spec
+from tq.model.task_spec import Spec, parse_valid
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.durable import mailbox, signals
@@ -53,7 +53,7 @@ class SignalHandlers:
             check_value_count("to", [to], len(to))
             to = resolve_queue(self._replica.machine, requester, to)
             rejected = secret_scan.check_specs([to]) or queue_filter.find_hidden_specs(
-                self._replica.txn, requester, [to]
+                self._replica.txn, requester, parse_valid([to])
             )
             if rejected:
                 raise rejected[0]

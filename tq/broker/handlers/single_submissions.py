@@ -5,10 +5,11 @@ common ones earlier, so that the disk check, the secret scan and the proposal ru
 
 Invariants:
 
-- Each request is still decoded, admitted, authorized and rate limited on its own.
+- Each request is still decoded, admitted, authorized and rate limited on its own. That includes the checks for a
+  queue-restricted API key, and the removal of hidden tasks from its response.
 - The order of requests is preserved, because the dispatcher calls ``flush`` before it handles any other request.
-- No request is rejected here. If a batch fails a check, each of its requests goes to the ordinary handler, so a bad
-  request affects no other.
+- No request is rejected here. If a request or a batch fails a check, each request concerned goes to the ordinary
+  handler, so a bad request affects no other.
 - Nothing stays here after ``collect`` returns, so the leadership cannot change in between.
 """
 
@@ -16,10 +17,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from itertools import groupby
+from typing import Any, Final, NamedTuple
 
 from tq import limits
-from tq.broker.authz import secret_scan
+from tq.broker.authz import scoped_ids, secret_scan
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.broker.core.deferred_replies import run_or_send_error
@@ -32,14 +34,38 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.submit_batching import MERGEABLE_FORMAT
 from tq.broker.replica.replica import Replica
 from tq.errors import TqError
+from tq.model.declared_options import explicit_options
+from tq.model.task_options import FIRST_FORMAT, Option
+from tq.model.task_spec import format_of, parse
 from tq.protocol import messages as m
-from tq.statemachine.commands import Submit
+from tq.statemachine.access import scoped_submit
+from tq.statemachine.commands import Submit, SubmitScoped
 
 SPEC_BYTES_MAX: Final = 8 * limits.KIB  # Far below the size limits of a request, which therefore need no check.
 REQUESTS_MAX: Final = 128
 
 _Request = tuple[Connection, m.SubmitTask, float]
 """A request with one small task, and the time of its arrival."""
+
+_INDEPENDENT_OPTIONS: Final = (Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.RATE_KEY)
+"""The options of later log formats with which a task has the same outcome in a batch as on its own."""
+_INDEPENDENT_FORMAT: Final = max(FIRST_FORMAT[option] for option in _INDEPENDENT_OPTIONS)
+_OTHER_FORMATS: Final = {option: first for option, first in FIRST_FORMAT.items() if option not in _INDEPENDENT_OPTIONS}
+
+
+class _BatchKey(NamedTuple):
+    """What the requests of a batch have in common. It is empty unless they need a SUBMIT_SCOPED command.
+
+    That command fails as a whole if a deploy has just moved a task to a forbidden queue. Its tasks must therefore have
+    the same queue patterns, type and explicit options, so that a deploy affects all of them or none.
+    """
+
+    patterns: tuple[str, ...] = ()
+    type: str = ""
+    explicit: frozenset[str] = frozenset()
+
+
+_UNSCOPED: Final = _BatchKey()
 
 
 class SingleSubmissions:
@@ -100,24 +126,56 @@ class SingleSubmissions:
         if not self._requests:
             return
         requests, self._requests = self._requests, []
-        if len(requests) == 1 or not self._try_propose_together(requests):
-            for connection, message, arrived_s in requests:
-                submit = partial(self._writes.submit, connection, message, arrived_s=arrived_s)
-                run_or_send_error(connection, message.rid, submit)
+        if len(requests) == 1:
+            self._handle_separately(requests)
+        else:
+            for key, group in groupby(requests, self._choose_batch):
+                batch = list(group)
+                if key is None or not self._try_propose_together(key, batch):
+                    self._handle_separately(batch)
         self._admission.on_submissions_proposed()
 
-    def _try_propose_together(self, requests: list[_Request]) -> bool:
+    def _handle_separately(self, requests: list[_Request]) -> None:
+        for connection, message, arrived_s in requests:
+            submit = (
+                self._writes.submit if connection.principal.queues.is_unrestricted else self._writes.submit_restricted
+            )
+            run_or_send_error(connection, message.rid, partial(submit, connection, message, arrived_s=arrived_s))
+
+    def _choose_batch(self, request: _Request) -> _BatchKey | None:
+        """Check a request's options and queue restrictions. Return None if it needs the ordinary handler."""
+        connection, message, _arrived_s = request
+        machine, scope = self._replica.machine, connection.principal.queues
+        # The proposer rejects a whole command if some node cannot read its format.
+        formats = _OTHER_FORMATS if machine.format >= _INDEPENDENT_FORMAT else FIRST_FORMAT
+        if format_of(message.specs, formats) != MERGEABLE_FORMAT:
+            return None
+        if scope.is_unrestricted:
+            return _UNSCOPED
+        try:
+            submitted = parse(message.specs[0])
+        except TqError:
+            return None
+        task = machine.manifests.preview_parsed(submitted, message.specs[0])
+        is_scoped = scoped_submit.is_needed(
+            [submitted], has_groups=False, has_manifests=self._writes.may_have_manifests
+        )
+        # A race for a unique key would fail the whole command, and a debounced task could replace another of the batch.
+        if (is_scoped and (task.unique or task.debounce)) or self._writes.find_forbidden(connection, {0: task}):
+            return None
+        return _BatchKey(scope.patterns, task.type, frozenset(explicit_options(submitted))) if is_scoped else _UNSCOPED
+
+    def _try_propose_together(self, key: _BatchKey, requests: list[_Request]) -> bool:
         """Propose the requests as one command, or return False if some request may be delayed or rejected."""
         leadership = self._leadership
         specs = [message.specs[0] for _connection, message, _arrived_s in requests]
-        command = Submit(specs)
         if (
-            command.format != MERGEABLE_FORMAT
-            or leadership.name_admission.is_near_limit
+            leadership.name_admission.is_near_limit
             or not leadership.proposer.has_capacity
             or secret_scan.check_specs(specs)
         ):
             return False
+        command = SubmitScoped(specs, False, list(key.patterns)) if key.patterns else Submit(specs)
         try:
             self._writes.check_disk()
             leadership.propose(command, len(specs), sum(map(len, specs)), partial(self._respond, requests))
@@ -135,5 +193,9 @@ class SingleSubmissions:
         now_s = self._now_s()
         for (connection, message, arrived_s), item in zip(requests, result, strict=True):
             self._submit_latency.observe(now_s - arrived_s)
-            items = explain_conflicts(self._replica, message.specs, [item]) if item else [item]
+            items = [item]
+            if item:
+                if not connection.principal.queues.is_unrestricted:
+                    items = scoped_ids.make_submit_filter(self._replica.txn, connection, message.specs)(items)
+                items = explain_conflicts(self._replica, message.specs, items)
             connection.send(m.SubmitReply(message.rid, index, items))

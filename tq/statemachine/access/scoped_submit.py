@@ -8,12 +8,12 @@ the leader's check gives the precise response. The same applies to a published q
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection
 
 from tq.auth.permissions import QueueScope
-from tq.errors import Backpressure, TqError
+from tq.errors import Backpressure
 from tq.model.declared_options import DEFAULT_QUEUE
-from tq.model.task_spec import Spec, parse_each
+from tq.model.task_spec import Spec, parse_valid
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SubmitGroups, SubmitScoped
 from tq.statemachine.log_formats import MANIFESTS_FORMAT
@@ -21,7 +21,7 @@ from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 
 
-def is_needed(specs: Sequence[bytes], *, has_groups: bool, has_manifests: bool = False) -> bool:
+def is_needed(tasks: Collection[Spec], *, has_groups: bool, has_manifests: bool = False) -> bool:
     """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
     If an existing task already holds a submitted task's deduplication key (``unique``), the existing task takes its
@@ -30,7 +30,6 @@ def is_needed(specs: Sequence[bytes], *, has_groups: bool, has_manifests: bool =
     dependency or group. With manifests, any task may receive such a key, and one in the default queue may be
     redirected.
     """
-    tasks = list(_parse_valid(specs))
     has_references = has_groups or any(task.depends_on for task in tasks)
     if has_manifests:
         return has_references or any(task.queue == DEFAULT_QUEUE for task in tasks)
@@ -47,9 +46,8 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     holder and reports the actual problem.
     """
     scope = QueueScope(tuple(command.queues))
-    checked = command.specs if command.queues else []
-    filled = list(map(ctx.manifests.preview, checked))
-    for submitted, task in zip(_parse_valid(checked), _parse_valid(filled), strict=True):
+    for position, submitted in parse_valid(command.specs if command.queues else []).items():
+        task = ctx.manifests.preview_parsed(submitted, command.specs[position])
         if ctx.state_format >= MANIFESTS_FORMAT and submitted.queue == DEFAULT_QUEUE and task.queue not in scope:
             return Backpressure("a deploy has just changed the queue of one of these tasks. Try again", retry_after=0)
         holder = queries.unique_holder(ctx.txn, task, ctx.time_ms)
@@ -58,8 +56,3 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     if command.groups:
         return submit.submit_groups(ctx, SubmitGroups(command.specs, command.groups, command.by))
     return submit.submit(ctx, command)
-
-
-def _parse_valid(specs: Sequence[bytes]) -> Iterator[Spec]:
-    """Yield the well-formed specs. The submission itself rejects the others."""
-    return (spec for spec in parse_each(list(specs)) if not isinstance(spec, TqError))

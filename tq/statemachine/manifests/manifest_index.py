@@ -107,6 +107,14 @@ class ManifestIndex:
             return raw
         return filled
 
+    def preview_parsed(self, spec: Spec, raw: bytes) -> Spec:
+        """Return the parsed form of ``preview(raw)`` for a task that is already parsed."""
+        try:
+            filled = self.fill(spec, raw)
+            return spec if filled is raw else parse(filled)
+        except TqError:
+            return spec
+
     def are_complete(self, kinds: Iterable[Kind]) -> bool:
         """Return whether tasks that set only their type, queue and priority omit no published option."""
         for type_, queue, priority in dict.fromkeys(kinds):

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import BrokerRig, Peer, task, task_id
+from tests.unit.broker.handlers.batches import Request, send_together, submission
+from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq import limits
 from tq.auth import api_keys
 from tq.broker.handlers import single_submissions
@@ -14,24 +15,6 @@ from tq.broker.leader.name_admission import NameAdmission
 from tq.errors import Backpressure, DiskFull
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
-
-Request = tuple[Any, ...]
-
-
-def submission(*specs: bytes, atomic: bool = False) -> Request:
-    return m.SubmitTask, list(specs), atomic
-
-
-def send_together(rig: BrokerRig, peers: list[Peer], requests: list[Request]) -> list[int]:
-    """Let the broker read the requests in one batch, without running a Raft turn."""
-    rids = [peer.ask(*request) for peer, request in zip(peers, requests, strict=True)]
-
-    def serve() -> None:
-        for peer in dict.fromkeys(peers):
-            peer.serve()
-
-    rig.broker.run_batch(serve)
-    return rids
 
 
 def observe(requests: list[Request]) -> tuple[Any, ...]:
