@@ -74,7 +74,7 @@ class DeclaredOptions:
         A time limit that would end within ``wait_ms`` is extended by that time, because the task could never start.
         """
         explicit, numbers = explicit_options(spec), options_of(raw)
-        if unknown := sorted(explicit - PUBLISHED.keys()):
+        if explicit and (unknown := sorted(explicit - PUBLISHED.keys())):
             raise InvalidRequest.of(f"headers.{EXPLICIT_HEADER}", unknown[0], f"can list only {', '.join(PUBLISHED)}")
         if not may_redirect:
             explicit.add("queue")
@@ -100,7 +100,7 @@ class DeclaredOptions:
 
 def explicit_options(spec: Spec) -> set[str]:
     """Return the names that a task lists in ``tq-explicit``."""
-    return split_names(dict(spec.headers).get(EXPLICIT_HEADER, ""))
+    return split_names(dict(spec.headers).get(EXPLICIT_HEADER, "")) if spec.headers else set()
 
 
 def split_names(header: str) -> set[str]:

@@ -306,8 +306,7 @@ def options_of(raw: bytes) -> frozenset[int]:
         return frozenset()
     # The fast variant returns None for a large or unusually encoded spec.
     _fields, options = _split_options_fast(raw) or _split_options(raw)
-    numbers_and_values = _flatten_options(options)
-    return frozenset(numbers_and_values[::2])  # Every second item is an option number.
+    return _option_numbers(options)
 
 
 def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int] = FIRST_FORMAT) -> int:
@@ -719,6 +718,18 @@ def _check_options_cached(options: bytes, format_: int | None) -> tuple[Any, ...
     return _check_options(_flatten_options(options), format_)
 
 
+def _option_numbers(options: bytes) -> frozenset[int]:
+    """Return the integer keys of an encoded map of options. Many tasks share a small map, so its result is cached."""
+    return (_decode_numbers if len(options) > CACHED_OPTIONS_BYTES_MAX else _decode_numbers_cached)(options)
+
+
+def _decode_numbers(options: bytes) -> frozenset[int]:
+    return frozenset([number for number in _flatten_options(options)[::2] if number.__class__ is int])
+
+
+_decode_numbers_cached: Final = lru_cache(maxsize=1_024)(_decode_numbers)
+
+
 def _flatten_options(options: bytes) -> list[Any]:
     """Decode a task's CBOR map of options into the list ``[number, value, number, value, ...]``. Empty bytes give
     ``[]``.
@@ -751,10 +762,10 @@ def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
             return 1
         if fields_and_options is None:
             _fields, options = _split_options(raw)  # This also validates the leading fields.
-        numbers = _flatten_options(options)[::2]  # The list alternates between option numbers and values.
+        numbers = _option_numbers(options)
     except (ValueError, InvalidRequest):
         return 1
-    return max([format_by_option.get(number, 1) for number in numbers if number.__class__ is int], default=1)
+    return max([format_by_option.get(number, 1) for number in numbers], default=1)
 
 
 def _encoded_suffixes(number: int) -> list[bytes]:
