@@ -111,9 +111,13 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
                 "what to run instead"
             )
         if held := sum(group["held_keys"] for group in groups):
+            advice = (
+                "To leave such tasks out, pass `--unique-key free` to `tq retry`"
+                if any(group["needs_key_filter"] for group in groups)
+                else "Check each task with `tq explain ID`, and retry by ID"
+            )
             print_message(
-                f"{pluralize(held, 'task')} would run alongside another with the same unique key if retried. To leave "
-                "such tasks out, pass `--unique-key free` to `tq retry`"
+                f"{pluralize(held, 'task')} would run alongside another with the same unique key if retried. {advice}"
             )
 
 

@@ -73,3 +73,8 @@ def test_tree_shows_a_stuck_compensation_and_the_status_of_the_cleanup(web, clie
         assert f"cleanup: {status}" in tree
         assert linked_ids(tree) == [compensation.id]
         client.cancel(compensation.id)
+
+
+def test_list_of_held_keys_offers_no_bulk_operation(web):
+    assert "/bulk/cancel_tasks" in read_page(web, "/tasks?state=live")
+    assert "/bulk/" not in read_page(web, "/tasks?state=live&unique_key=held")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.unit.cli.fake import ID, NOW, FakeClient, run
 from tq.client.models import FailureGroup
 
@@ -59,3 +61,10 @@ def test_error_and_location_are_not_shortened() -> None:
     assert "no such card" in line
     wide = run(FakeClient(failures=[group]), "failures", "--wide", terminal=True, size=(80, 24)).stdout
     assert {group.type, group.queue, ID} <= set(wide.split())
+
+
+@pytest.mark.parametrize("has_filter", [False, True])
+def test_key_filter_is_suggested_only_if_the_broker_recommends_it(has_filter: bool) -> None:
+    group = FailureGroup("q", "t", "E", "", 2, 0, NOW, NOW, "outage", ID, held_keys=1, needs_key_filter=has_filter)
+    advice = run(FakeClient(failures=[group]), "failures").stderr
+    assert ("unique key" in advice, "--unique-key" in advice) == (True, has_filter)
