@@ -23,13 +23,16 @@ from tq.worker.durable.step_errors import ErrorPause
 from tq.worker.durable.unreadable import ensure_note
 
 if TYPE_CHECKING:
+    from tq.worker.durable.matching import Call
     from tq.worker.durable.step_log import StepLog
 
 ERROR_EVENT: Final = "task pauses because of an error"
 _LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 
 
-def pause_if_matched(pause_on: Callable[[Exception], bool], step_log: StepLog, name: str, error: BaseException) -> bool:
+def pause_if_matched(
+    pause_on: Callable[[Exception], bool], step_log: StepLog, name: str, error: BaseException, step: Call | None
+) -> bool:
     """Pause the task if the error of its function or step ``name`` matches ``pause_on``. Return whether it did."""
     if not step_log.is_durable or not isinstance(error, Exception):
         return False
@@ -37,13 +40,17 @@ def pause_if_matched(pause_on: Callable[[Exception], bool], step_log: StepLog, n
         return False
     first_error = parts_of(error)[0]
     summary, message = type(first_error).__qualname__ + _describe_site(first_error), error_message(first_error)
-    key = blake2b(f"error {name} {summary}".encode(errors="replace"), digest_size=step_record.KEY_BYTES).digest()
+    # The preceding step tells the iterations of a loop apart. The step's own key would add a note with every try if its
+    # arguments are not deterministic.
+    identity = f"error {name} {summary}".encode(errors="replace") + (b"" if step is None else step.after)
+    key = blake2b(identity, digest_size=step_record.KEY_BYTES).digest()
+    extras = {} if step is None else {"paused_step": step.key, "after": step.after, "ordinal": step.ordinal}
     with step_log.writer.lock:
         if _is_interrupted(step_log):  # Another branch has ended the run while the predicates were running.
             return False
         step_log.error_pause = ErrorPause(error, step_log.was_paused and key in step_log.history.unreadable_notes)
         detail = f"{summary}: {message.splitlines()[0]}" if message else summary
-        step_log.divergence = Divergence(ensure_note(step_log, key, name), name, (), Cause.ERROR, 0, detail)
+        step_log.divergence = Divergence(ensure_note(step_log, key, name, **extras), name, (), Cause.ERROR, 0, detail)
         step_log.sequencer.stop()
     if not step_log.is_dry_run:
         hint = "deploy a fix. The task is tried again automatically."
