@@ -176,7 +176,7 @@ def make_permanence_check(retry_on: Any, give_up_on: Any) -> PermanenceCheck | N
 
     Raises ``ConfigError`` if an option contains something other than exception classes and predicates.
     """
-    retried, given_up = _check_matchers("retry_on", retry_on), _check_matchers("give_up_on", give_up_on)
+    retried, given_up = check_matchers("retry_on", retry_on), check_matchers("give_up_on", give_up_on)
     if retried is None and given_up is None:
         return None
 
@@ -210,13 +210,13 @@ def make_error_check(field: str, value: Any) -> Callable[[BaseException], bool] 
 
     Return None if the option is empty. Raises ``ConfigError`` if it is invalid.
     """
-    matchers = _check_matchers(field, value)
+    matchers = check_matchers(field, value)
     if not matchers:
         return None
     return lambda error: _matches_by_class(matchers, error) or any(_matches(matchers, part) for part in parts_of(error))
 
 
-def _check_matchers(field: str, value: Any) -> tuple[Any, ...] | None:
+def check_matchers(field: str, value: Any) -> tuple[Any, ...] | None:
     """Normalize an option such as ``retry_on`` to a tuple of matchers, or None. Raises ``ConfigError``."""
     if value is None:
         return None

@@ -22,11 +22,12 @@ from tq.app.serialization.coercion import encode_coercing
 from tq.app.serialization.json_schema import build_schema
 from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow
+from tq.app.wrong_calls import misplaced_call_error
 from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
 from tq.client.operations.promises import Settled
 from tq.client.sync_client import Client
-from tq.errors import InvalidRequest, InvalidState
+from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.runtime.frames import caller_frame
 from tq.util.seconds import Seconds
@@ -208,7 +209,7 @@ class _PromiseRequest(Workflow[R]):
 
     def __bool__(self) -> bool:
         """Raise, because otherwise a forgotten ``await`` would count as an approval."""
-        raise InvalidState(
+        raise misplaced_call_error(
             f"cannot use {self.name}.task() as a boolean: it is a request for the promise's value, not the value. "
             "Await it, or call its `result()` method."
         )

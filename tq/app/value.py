@@ -12,6 +12,7 @@ from tq.app.interfaces import AppInterface, codec_of
 from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import guarded
+from tq.app.wrong_calls import misplaced_call_error
 from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.values import TaskValues, check_value_name, check_value_size
 from tq.client.sync_client import Client
@@ -181,7 +182,7 @@ def _id_of(task: TaskHandle[Any] | TaskId) -> bytes:
 def _fetch(value: Value[Any], id: bytes, after: int, wait_s: Seconds | None) -> Effects[TaskValues]:
     context = context_outside_step()
     if context is not None and context.step_log is not None and context.step_log.is_durable:
-        raise InvalidState(
+        raise misplaced_call_error(
             f"cannot read the value {value.name!r} in the function of a durable task, because a replay could read "
             "another value. Read it inside a step."
         )

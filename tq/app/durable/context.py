@@ -9,6 +9,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tq import limits
+from tq.app.wrong_calls import misplaced_call_error
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
 from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
@@ -61,7 +62,7 @@ def context_for_wait(action: str) -> AttemptContext | None:
     """
     context = CURRENT.get(None)
     if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
-        raise InvalidState(
+        raise misplaced_call_error(
             f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
         )
     return None if context is None or context.channel is None else context
@@ -76,7 +77,7 @@ def step_log_for_marker(call: str) -> StepLog | None:
     if context is None or context.channel is None:
         return None
     if CURRENT_STEP.get() is not None:
-        raise InvalidState(
+        raise misplaced_call_error(
             f"cannot call `{call}` inside a step, because a replay does not run the step's body. Call it in the task "
             "function."
         )
@@ -102,7 +103,7 @@ def require_await(name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T
     )
     if discarded is Discarded.YES:
         coroutine.close()
-        raise InvalidState(message)
+        raise misplaced_call_error(message)
     notify_if_dropped(caller, coroutine, partial(_fail_attempt, message))
     return coroutine
 

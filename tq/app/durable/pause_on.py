@@ -8,7 +8,8 @@ from typing import Any
 
 from tq.app.definition import BadArguments, BadResult
 from tq.app.durable.step_call import StepFailed
-from tq.app.options import make_error_check, make_permanence_check
+from tq.app.options import check_matchers, make_error_check, make_permanence_check
+from tq.app.wrong_calls import is_wrong_call
 from tq.model.enums import RUN_HEADER
 from tq.verdicts import Verdict, parts_of
 from tq.worker.context import CURRENT
@@ -17,7 +18,10 @@ from tq.worker.durable.error_pause import pause_if_matched
 
 def make_pause_check(pause_on: Any, give_up_on: Any) -> Callable[..., bool] | None:
     """Return a function that pauses the task at a matching error, or None. Raises ``ConfigError``."""
-    matches, gives_up = make_error_check("pause_on", pause_on), make_permanence_check(None, give_up_on)
+    matchers = check_matchers("pause_on", pause_on) or ()
+    if TypeError in matchers:  # Python raises it for a wrong call of a plain function.
+        matchers += (is_wrong_call,)
+    matches, gives_up = make_error_check("pause_on", matchers), make_permanence_check(None, give_up_on)
     if matches is None:
         return None
 

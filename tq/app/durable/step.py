@@ -27,8 +27,9 @@ from tq.app.interfaces import codecs_of
 from tq.app.limit import Limit, reject_once
 from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
+from tq.app.wrong_calls import misplaced_call_error
 from tq.client.task_records import Retry
-from tq.errors import InvalidRequest, InvalidState, NotInHandler
+from tq.errors import InvalidRequest, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
@@ -129,7 +130,7 @@ class _BaseStep(Generic[P, R]):
             return context
         # The call is inside another step. A context without a channel to the broker is a placeholder outside a worker.
         if self.undo is not None and context is not None and context.channel is not None:
-            raise InvalidState(
+            raise misplaced_call_error(
                 f"cannot call step {self.identity.name} inside another step because it has an `undo`. Call it from "
                 "the task function."
             )
@@ -225,7 +226,7 @@ class _BaseStep(Generic[P, R]):
         """
         context = cast("AttemptContext", current())
         if self.undo is None or not is_undo(context):
-            raise InvalidState(
+            raise misplaced_call_error(
                 f"cannot call `result()` on step {self.identity.name} here: it is available only inside the step's "
                 "`undo` task"
             )
@@ -279,7 +280,7 @@ class Step(_BaseStep[P, R]):
             with standalone_context(self.identity.name):
                 return self.function(*args, **kwargs)  # type: ignore[no-any-return]
         if current_loop_library():
-            raise InvalidState(
+            raise misplaced_call_error(
                 f"cannot call step {self.identity.name} in an `async def` task: it is a `def` function and would "
                 "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
                 "`to_thread.run_sync` from trio or anyio."
@@ -488,7 +489,7 @@ def _check_transaction(name: str) -> None:
     """Raise ``InvalidState`` inside a Django transaction, except one that Django's ``TestCase`` opened."""
     for connection in find_django_connections():
         if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
-            raise InvalidState(
+            raise misplaced_call_error(
                 f"cannot call step {name} inside `transaction.atomic()`: its result would stay stored even if the "
                 "transaction rolled back. Open the transaction inside the step instead."
             )
