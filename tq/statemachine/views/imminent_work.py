@@ -43,6 +43,10 @@ def has_imminent_work(txn: ReadTxn, queues: Collection[int], serves_lane: Callab
     if len(due_ids) >= TIMERS_MAX or any(task.queue in queues for task in _load(txn, due_ids)):
         return True
     until_ms = now_ms + LIMIT_WAIT_MS_MAX
+    # A task that has paused a limit sleeps for that pause, instead of waiting in the limit's queue.
+    sleeping_ids = [id for kind in (Timer.DUE, Timer.WAKE) for id in _list_timers(txn, kind, until_ms, TIMERS_MAX)]
+    if any(task.queue in queues and task.named and task.named.paused_limit for task in _load(txn, sleeping_ids)):
+        return True
     return any(
         task.state is State.PENDING
         and serves_lane(inputs.queue_and_lane(txn, task)[1])

@@ -24,6 +24,7 @@ app = App(edition=2027)
 shared_rate = app.limit("shared", rate="4/m")
 keyed_rate = app.limit("keyed", rate="4/m")
 daily = app.limit("daily", quota="2/d")
+provider = app.limit("provider", rate="10/s")
 approval = app.promise("approval", bool)
 ran: list[int] = []
 
@@ -63,6 +64,13 @@ def snooze_once(seconds: int) -> None:
     ran.append(len(ran) + 1)
     if len(ran) == 1:
         raise Snooze(seconds)
+
+
+@app.task(limits=[provider])
+def pause_once(seconds: int) -> None:
+    ran.append(len(ran) + 1)
+    if len(ran) == 1:
+        raise Snooze(seconds, pause=provider)
 
 
 @app.batch_task(size=10, wait=90)
@@ -144,6 +152,8 @@ class Case(NamedTuple):
 
 CASES = {
     "empty queue": Case(lambda: None, []),
+    "short pause of its limit": Case(lambda: pause_once.submit(20), [1, 2]),
+    "long pause of its limit": Case(lambda: pause_once.submit(600), [1], {"delayed": 1}),
     "chain": Case(lambda: note.task(1).then(note).then(note).submit(), [1, 2, 3]),
     "submitted by a task": Case(lambda: submit_next.submit(1), [1]),
     "returned workflow": Case(lambda: delegate.submit(1), [1, 2]),
