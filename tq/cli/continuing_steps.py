@@ -25,26 +25,32 @@ LOOKUP_TIMEOUT_S: Final = 3.0
 
 
 def print_continuing_steps(client: Client, states: Mapping[str, str]) -> None:
-    """Print a note for each workflow that continues. ``states`` has each task's state after its cancellation.
+    """Print a note for each workflow that continues. ``states`` has each task's state after its cancellation."""
+    notes, is_partial = collect_notes(_build_notes(client, states))
+    for note in notes:
+        print_message(note)
+    if notes and (is_partial or len(states) > IDS_CHECKED_MAX):
+        print_message("not all IDs were checked, so other workflows may continue too")
 
-    The cancellation has already succeeded, so a lookup that fails or takes too long only omits its note.
+
+def collect_notes(source: Iterator[str]) -> tuple[list[str], bool]:
+    """Return the notes that ``source`` yields in time, and whether it is still looking for more.
+
+    The command has already succeeded, so a lookup that fails or takes too long only omits its note.
     """
     notes: list[str] = []
 
     def collect() -> None:
         with suppress(TqError):
-            for note in _build_notes(client, states):
+            for note in source:
                 notes.append(note)
 
     # A client's timeout limits each request, but reading a long chain takes many. Closing the client ends the thread.
     lookup = threading.Thread(target=collect, name="tq-workflow-lookup", daemon=True)
     lookup.start()
     lookup.join(LOOKUP_TIMEOUT_S)
-    is_partial, found = lookup.is_alive() or len(states) > IDS_CHECKED_MAX, notes.copy()
-    for note in found:
-        print_message(note)
-    if found and is_partial:
-        print_message("not all IDs were checked, so other workflows may continue too")
+    is_partial = lookup.is_alive()
+    return notes.copy(), is_partial
 
 
 def _build_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:

@@ -236,7 +236,15 @@ class BulkCommand:
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Apply the action to each ID and print the resulting states."""
-        print_results(self.env, self.output, self._apply_many(ids, **self.action_options))
+        from tq.cli.failed_owners import suggest_owner_retries
+
+        changes = self._apply_many(ids, **self.action_options)
+        try:
+            print_results(self.env, self.output, changes)
+        finally:  # One rejected ID ends the command, but the other tasks were changed.
+            if self.action == "retry" and not self.action_options.get("alone"):
+                for note in suggest_owner_retries(self.client, [each.id for each in changes if each.error is None]):
+                    print_message(note)
 
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
