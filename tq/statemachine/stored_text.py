@@ -280,4 +280,8 @@ DEPENDENCY_UNKNOWN: Final = Template(
     "dependency_unknown",
     "the task depends on task {id}, which does not exist. Submit that task first, or in the same request",
 )
-INPUT_GONE: Final = Template("input_gone", "the task needs the result of task {id}, which has expired or was purged")
+INPUT_GONE: Final = Template(
+    "input_gone",
+    "the task needs the result of task {id}, which has expired or was purged. Submit that task again with a new ID or "
+    "idempotency key, and raise its `result_ttl` if later tasks need its result",
+)

@@ -9,6 +9,7 @@ import pytest
 
 from tq import (
     App,
+    Conflict,
     Debounce,
     InvalidRequest,
     NotFound,
@@ -20,7 +21,9 @@ from tq import (
     current,
     group,
 )
+from tq.app.workflows import nested_policies
 from tq.testing import MemoryBroker, inline, memory_broker
+from tq.util.warn_once import OnceLogger
 
 app = App()
 
@@ -377,3 +380,43 @@ def test_invalid_groups_are_rejected() -> None:
         group([half])  # type: ignore[list-item]
     with pytest.raises(InvalidRequest, match="returns list"):
         group([half.task(2)]).then(half)  # type: ignore[call-overload]
+
+
+@pytest.mark.parametrize(
+    ("policies", "is_followed", "warning_count"),
+    [
+        (["skip", "stop"], False, 1),
+        (["keep", "stop"], False, 1),
+        (["keep", "skip"], False, 1),
+        (["skip", "skip", "stop"], False, 2),
+        (["skip", "stop"], True, 0),
+        (["skip", "skip"], False, 0),
+        (["stop", "keep"], False, 0),
+        (["skip", "stop", "skip"], False, 0),
+    ],
+)
+def test_ignored_policy_of_a_nested_group_is_logged_once(
+    broker: MemoryBroker,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    policies: list[Any],
+    is_followed: bool,
+    warning_count: int,
+) -> None:
+    monkeypatch.setattr(nested_policies, "_IGNORED_POLICIES", OnceLogger())
+    innermost, *outer = policies
+    flow: Any = group([half.task(1), half.task(2)], failed=innermost)
+    if is_followed:
+        flow = flow.then(kinds)
+    for policy in outer:
+        flow = group([flow], failed=policy)
+    flow.submit()
+    flow.submit()
+    assert len([record for record in caplog.records if record.name == "tq.app"]) == warning_count
+
+
+def test_conflict_of_a_shared_member_suggests_a_wrapper(broker: MemoryBroker) -> None:
+    shared = half.options(idempotency_key="shared").task(2)
+    group([shared, half.task(4)]).submit()
+    with pytest.raises(Conflict, match="wrapper task"):
+        group([shared, half.task(6)]).submit()
