@@ -14,9 +14,12 @@ def precedes_the_cancellation(history: History, call: Call) -> bool:
 
     It is also not applied to the children of an awaiting task while that task is ``cancelling``. Without
     ``wait_for_cleanup``, which edition 2027 sets, it reaches only the children that the task's last attempt has
-    reported.
+    reported. A parent that has completed is not cancelled, so a part that it submitted twice can outlast it.
     """
     assert history.cancelled_s is not None
+    has_completed = any(parent.name in history.completed_at_cancellation for parent in history.parents_of(call))
+    if has_completed and may_be_submitted_twice(history, call):
+        return True
     waiters = {parent.name for parent in history.parents_of(call) if parent.way == "awaits"}
     if history.case.edition < 2027 and not waiters.isdisjoint(history.unreported):
         return True

@@ -38,6 +38,7 @@ class History:
         self.interrupted: set[str] = set()  # Parents that had an attempt end while it may have been submitting.
         self.unreported: set[str] = set()  # Parents that had an attempt crash or raise an error while submitting.
         self.is_cancelled_by_id = False
+        self.completed_at_cancellation: set[str] = set()
         self.submitted: set[str] = set()
         self.shared: set[str] = set()  # Calls that another caller has submitted too.
         self.log: list[str] = []

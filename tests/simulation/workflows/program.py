@@ -14,7 +14,19 @@ from tests.simulation.workflows.evaluation import result_of
 from tests.simulation.workflows.expressions import Call, Chain, Group
 from tests.simulation.workflows.history import History, Run
 from tests.simulation.workflows.oracle import Oracle
-from tq import App, Fatal, RemoteError, Retry, TaskCancelled, TaskFailed, TaskSkipped, Workflow, current, group
+from tq import (
+    App,
+    Conflict,
+    Fatal,
+    RemoteError,
+    Retry,
+    TaskCancelled,
+    TaskFailed,
+    TaskSkipped,
+    Workflow,
+    current,
+    group,
+)
 
 PARENTS, PARTS, OTHERS = "parents", "parts", "others"  # The queues, which have one worker each.
 ORDER_KEY = "customer"
@@ -54,7 +66,12 @@ class Program:
                 history.unreported.add(name)
                 history.record_failure(name)
             workflow = self.build(call.body)
-            return workflow.result() if call.way == "awaits" else workflow
+            try:
+                return workflow.result() if call.way == "awaits" else workflow
+            except Conflict:
+                history.note(f"the submission of {name} is rejected")
+                history.unreported.add(name)
+                raise
 
         # An order key applies within one queue.
         @app.task(name="rival", queue=PARENTS, order_key=ORDER_KEY, runtime="trio", retry=retry)
@@ -116,6 +133,11 @@ class Program:
         try:
             yield
             run.has_succeeded = True
+        except (
+            trio.Cancelled
+        ):  # A cancellation can arrive long after the user's call, for example when a lease expires.
+            run.is_disturbed = True
+            raise
         finally:
             run.is_running = False
             if call.body is None or not run.has_succeeded:

@@ -129,6 +129,7 @@ class _Scenario(ClientMiddleware):
         self._history.note("cancel")
         self._history.record_cancellation()
         self._history.is_cancelled_by_id = is_by_id
+        self._history.completed_at_cancellation = self._list_completed()
         self._handle(is_by_id).cancel()
 
     def _retry(self, is_by_id: bool) -> bool:
@@ -140,7 +141,7 @@ class _Scenario(ClientMiddleware):
             return False
         history, before = self._history, (self._history.cancelled_s, self._history.failed)
         history.note(f"retry the {status.state} workflow")
-        self._oracle.expect_resumption({name for task in self._tasks("completed") for name in task.tags})
+        self._oracle.expect_resumption(self._list_completed())
         try:
             self._handle(is_by_id).retry()
         except InvalidState as error:
@@ -168,6 +169,9 @@ class _Scenario(ClientMiddleware):
 
     def _list_stopping(self) -> set[str]:
         return {name for task in self._tasks("running") if task.cancelling for name in task.tags}
+
+    def _list_completed(self) -> set[str]:
+        return {name for task in self._tasks("completed") for name in task.tags}
 
     def _tasks(self, state: str) -> list[TaskInfo]:
         return list(self._client.list_all(state=state))
