@@ -35,6 +35,7 @@ class History:
         self.was_ever_cancelled = False
         self.failed: set[str] = set()  # A retry removes the failures that it must repair.
         self.ever_failed: set[str] = set()
+        self.withdrawn: set[str] = set()  # Calls that the user has cancelled by their own IDs.
         self.interrupted: set[str] = set()  # Parents that had an attempt end while it may have been submitting.
         self.unreported: set[str] = set()  # Parents that had an attempt crash or raise an error while submitting.
         self.is_cancelled_by_id = False

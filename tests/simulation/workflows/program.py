@@ -133,9 +133,7 @@ class Program:
         try:
             yield
             run.has_succeeded = True
-        except (
-            trio.Cancelled
-        ):  # A cancellation can arrive long after the user's call, for example when a lease expires.
+        except trio.Cancelled:  # A cancellation can arrive long after the call, for example when a lease expires.
             run.is_disturbed = True
             raise
         finally:

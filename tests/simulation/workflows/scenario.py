@@ -236,6 +236,7 @@ class _Scenario(ClientMiddleware):
             if not (run.call.is_shared or run.is_disturbed or run.call.name in self._history.handlers):
                 self._history.note(f"cancel {run.call.name}")
                 self._history.record_failure(run.call.name)
+                self._history.withdrawn.add(run.call.name)
                 run.is_disturbed = True
                 self._client.cancel(run.task_id)
                 return

@@ -11,7 +11,7 @@ dependents wait, but its members are restarted only once all of them have stoppe
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from tq import limits
 from tq.errors import TqError
@@ -28,6 +28,7 @@ from tq.store.tables import Table
 
 RetryFunction = Callable[[ApplyContext, Task, int], None]
 """The type of ``retry_purge.retry_task``."""
+RESTART_ACTIONS: Final = (group.AWAIT_STOP, group.RESTART, group.RESTART_UNCANCELLED)
 
 
 def cancel(ctx: ApplyContext, record: Group, grace_ms: int, action: int = group.CANCEL) -> None:
@@ -58,6 +59,15 @@ def retry(ctx: ApplyContext, record: Group, delay_ms: int, *, is_alone: bool = F
     record.pending_retries += 1
     group.queue_member_work(ctx, record, group.AWAIT_STOP if may_have_stopping_members else group.RESTART, delay_ms)
     return None
+
+
+def retry_uncancelled(ctx: ApplyContext, record: Group, delay_ms: int) -> None:
+    """Queue the retry of a dead group, without the members that were cancelled."""
+    assert record.state is State.DEAD
+    record = mirrors.to_original(ctx, record)
+    resume(ctx, record)
+    record.pending_retries += 1
+    group.queue_member_work(ctx, record, group.RESTART_UNCANCELLED, delay_ms)
 
 
 def _reopen(ctx: ApplyContext, record: Group) -> None:
@@ -94,7 +104,7 @@ def is_superseded(ctx: ApplyContext, id: bytes, action: int) -> bool:
     record = group.load(ctx, id)
     if action in (group.CANCEL, group.CANCEL_UNSHARED):
         return record is not None and not record.is_cancelled and records.is_recorded(ctx, record)
-    return action in (group.AWAIT_STOP, group.RESTART) and record is not None and record.is_cancelled
+    return action in RESTART_ACTIONS and record is not None and record.is_cancelled
 
 
 def await_stop(ctx: ApplyContext, work: list[Any], max_count: int) -> int:
@@ -129,6 +139,17 @@ def restart_member(ctx: ApplyContext, id: bytes, delay_ms: int, started_at: byte
             dependencies.restore_with_parent(ctx, task, cause)
         elif dependency_edges.validate_retry(ctx.txn, task, ctx.undo_cache) is None:
             retry_task(ctx, task, delay_ms)
+
+
+def restart_uncancelled_member(
+    ctx: ApplyContext, id: bytes, delay_ms: int, started_at: bytes, retry_task: RetryFunction
+) -> None:
+    item = load(ctx, id) or group.must_load(ctx, id)
+    if isinstance(item, Group):
+        if item.state is State.DEAD:
+            retry_uncancelled(ctx, item, delay_ms)
+    elif item.state is not State.CANCELLED:
+        restart_member(ctx, id, delay_ms, started_at, retry_task)
 
 
 def _has_failed(item: Task | Group) -> bool:

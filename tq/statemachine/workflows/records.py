@@ -132,6 +132,21 @@ def _unpack_part(number: bytes, raw: bytes) -> Part:
     return Part(int.from_bytes(number), raw[: limits.ID_BYTES], raw[limits.ID_BYTES])
 
 
+def find_previous_step(txn: ReadTxn, workflow_id: bytes, id: bytes) -> bytes | None:
+    """Return the step before one of the workflow's own parts, or None."""
+    number = read_part_number(txn, id)
+    while parts := read_parts_below(txn, workflow_id, number, 1):
+        if not parts[0].is_error_handler:
+            return parts[0].id
+        number = parts[0].number
+    return None
+
+
+def read_part_number(txn: ReadTxn, id: bytes) -> int:
+    """Return a part's number in the workflow that owns it."""
+    return int.from_bytes((txn.get(Table.KEYS, keys.part_creator(id)) or b"")[limits.ID_BYTES :])
+
+
 def is_own_part(txn: ReadTxn, workflow_id: bytes, id: bytes) -> bool:
     return (txn.get(Table.KEYS, keys.part_creator(id)) or b"").startswith(workflow_id)
 

@@ -106,6 +106,9 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
     task = load(ctx, part.id)
     if task is None:
         record = group.load(ctx, part.id)
+        if record is not None and record.state is State.DEAD and _keeps_cancelled_members(ctx, workflow, part):
+            group_parts.retry_uncancelled(ctx, record, delay_ms)
+            return True
         return record is not None and group_parts.retry(ctx, record, delay_ms) is None
     if task.state not in FINAL_STATES or task.state is State.COMPLETED or task.reason in NO_FAILURE:
         return False
@@ -118,6 +121,16 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
     for id in ids:
         delegation.retry_delegate(ctx, id, delay_ms, retry)
     return bool(ids)
+
+
+def _keeps_cancelled_members(ctx: ApplyContext, workflow: Workflow, part: Part) -> bool:
+    """Return whether a returned workflow has continued after a group, and then died in the next step.
+
+    A cancelled member was then withdrawn on purpose, and did not cause the failure.
+    """
+    following = records.read_parts_from(ctx.txn, workflow.id, part.number + 1, SLICE_PARTS) if workflow.owner else []
+    step = next((load(ctx, each.id) for each in following if not each.is_error_handler), None)
+    return step is not None and step.state is State.DEAD and bool(step.fence)
 
 
 def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction) -> int:

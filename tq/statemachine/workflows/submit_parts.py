@@ -7,7 +7,7 @@ from typing import Any
 from tq.errors import Backpressure, InvalidRequest, StaleFence, TqError
 from tq.model.enums import State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
-from tq.model.task_spec import Spec, parse, parse_each
+from tq.model.task_spec import Spec, parse, parse_each, parse_valid
 from tq.model.workflow_parts import PARTS_MAX, PartRole, WorkflowBatch
 from tq.statemachine.access.scoped_submit import submit_scoped
 from tq.statemachine.apply_context import ApplyContext
@@ -18,9 +18,9 @@ from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
+from tq.statemachine.views import queries
 from tq.statemachine.workflows import group, group_parts, parked_work, records, repeated_requests, retry_parts, sharing
 from tq.statemachine.workflows.dependencies import mark_parents
-from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.records import Cancellation, Part, Workflow
 from tq.store import keys
 from tq.store.tables import Table
@@ -32,7 +32,9 @@ def submit_parts(ctx: ApplyContext, command: SubmitParts) -> object:
     if any(position >= item_count for position, _role in batch.parts):
         return InvalidRequest("a part of the workflow is neither a task nor a group of this request")
     if batch.owner is not None and (
-        error := validate_owner(ctx, batch.owner) or _restart_keyed_parts(ctx, command, batch)
+        error := validate_owner(ctx, batch.owner)
+        or _wait_for_unique_keys(ctx, command, batch)
+        or _restart_keyed_parts(ctx, command, batch)
     ):
         return error
     if batch.owner is not None:
@@ -63,6 +65,24 @@ def validate_owner(ctx: ApplyContext, lease: list[Any]) -> StaleFence | None:
     return None
 
 
+def _wait_for_unique_keys(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
+    """Return an error while a part of a cancelled workflow holds a step's unique key, which it is about to release."""
+    steps = [command.specs[position] for position, _role in batch.parts if position < len(command.specs)]
+    for spec in parse_valid(steps).values():
+        holder_id = queries.unique_holder(ctx.txn, spec, ctx.time_ms)
+        holder = None if holder_id is None else load(ctx, holder_id)
+        if holder is not None and holder.is_stopping:
+            creator = records.find_creator(ctx.txn, holder)
+            if creator is not None and creator.cancellation:
+                return _still_stopping_error()
+    return None
+
+
+def _still_stopping_error() -> Backpressure:
+    message = "a task that this workflow reuses is still stopping after its cancellation. Try again"
+    return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000)
+
+
 def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
     """Restart the parts that were cancelled with the owner, if a later attempt reuses them through an ID or key.
 
@@ -79,14 +99,13 @@ def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: Workflo
         if task is not None and creator is not None and creator.id in cancelled:
             part = sharing.find_outermost(ctx, task)
             if isinstance(part, Task) and part.is_stopping:
-                message = "a task that this workflow reuses is still stopping after its cancellation. Try again"
-                return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000)
+                return _still_stopping_error()
             if _is_cancelled_part(ctx, creator, part.id):
                 reused[part.id] = creator
-    for id, creator in reused.items():
+    for id, creator in sorted(reused.items(), key=lambda item: records.read_part_number(ctx.txn, item[0])):
         # A part that follows a step which is not reused would run without it. The submission conflicts with that part.
-        earlier = [parent for parent, _condition in read_edges(ctx.txn, id) if parent not in reused]
-        if any(_is_cancelled_part(ctx, creator, parent) for parent in earlier):
+        previous = records.find_previous_step(ctx.txn, creator.id, id)
+        if previous is not None and _is_cancelled_part(ctx, creator, previous):
             continue
         retry_parts.restart_part(ctx, creator, Part(0, id, PartRole.STEP), 0, retry_purge.retry_task)
     return None

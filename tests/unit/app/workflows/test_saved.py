@@ -317,6 +317,57 @@ def test_step_that_two_cancelled_parents_share_restarts_with_either(retried, fol
         assert (parents[retried].status().state, rig.calls) == ("completed", ["logo", "b"])
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("broken", "repeated"), [("+", "+"), ("+a", "a+")])
+def test_retry_after_a_failed_last_step_leaves_a_withdrawn_member_cancelled(broken, repeated, is_nested):
+    withdrawn = str(uuid4())
+
+    def build(rig):
+        members = [rig.step.task("a"), rig.step.options(id=withdrawn).task("b"), rig.step.task("c")]
+        members = [group(members, failed="skip")] if is_nested else members
+        return group(members, failed="skip").then(rig.step.task("+"))
+
+    with shop(build) as rig:
+        rig.broken.update(broken)
+        handle = rig.plan.submit()
+        rig.broker.advance(1)
+        rig.app.handle(withdrawn).cancel()
+        finish(rig)
+        rig.broken.clear()
+        handle.retry()
+        finish(rig)
+        assert (handle.status().state, "".join(rig.calls)) == ("completed", "ac+" + repeated)
+
+
+@pytest.mark.parametrize("edition", EDITIONS)
+def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(edition):
+    app, published = App(edition=edition), []
+
+    @app.task(unique="intro", runtime="trio")
+    async def intro() -> None:
+        try:
+            await trio.sleep(20)
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(2)
+
+    @app.task
+    def publish(upload: str) -> None:
+        published.append(upload)
+
+    @app.task
+    def process(upload: str):
+        return intro.task().then(group([publish.task(upload)]))
+
+    with memory_broker() as broker:
+        broker.run(app)
+        old = process.submit("old")
+        broker.advance(5)
+        old.cancel()
+        process.submit("new").result()
+        assert published == ["new"]
+
+
 def test_task_that_only_follows_a_member_does_not_keep_it_running():
     with shop(SHAPES["chord"][0]) as rig:
         handle = rig.plan.submit()
