@@ -34,6 +34,7 @@ def test_random_workflows_behave_like_plain_python(first_seed):
         pytest.param(11269, id="a step is still in its cleanup at the retry"),
         pytest.param(22221, id="a member after a tolerant group was cancelled during its first submission"),
         pytest.param(61489, id="a keyed member is reused without the group before it"),
+        pytest.param(72376, id="a keyed member was cancelled by the failed attempt that had submitted it"),
     ],
 )
 def test_rare_cases(seed):

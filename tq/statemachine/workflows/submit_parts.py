@@ -84,13 +84,13 @@ def _still_stopping_error() -> Backpressure:
 
 
 def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
-    """Restart the parts that were cancelled with the owner, if a later attempt reuses them through an ID or key.
+    """Restart the cancelled parts of earlier attempts, if this attempt reuses them through an ID or key.
 
     This precedes the submission, because their new dependents would otherwise be skipped, or run without them.
     """
     assert batch.owner is not None
     returned = records.list_returned(ctx.txn, must_load(ctx, batch.owner[0]))
-    cancelled = {each.id: each for each in returned if each.cancellation == Cancellation.WITH_OWNER}
+    cancelled = {each.id: each for each in returned if each.cancellation}
     cancelled.pop(batch.workflow, None)  # The attempt has resumed this one, or the task's retry has restarted it.
     reused: dict[bytes, Workflow] = {}
     for spec in parse_each(command.specs) if cancelled else ():
