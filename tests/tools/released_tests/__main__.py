@@ -64,13 +64,15 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=0, help="the number of pytest-xdist workers")
     options = parser.parse_args()
     clear_tq_variables()
-    listed = differences.listed_tests(options.release)
+    hanging = differences.hanging_tests(options.release)
+    listed = differences.listed_tests(options.release) - hanging
+    arguments = [f"--numprocesses={options.processes}", "--dist=loadfile", *(f"--deselect={test}" for test in hanging)]
     with tempfile.TemporaryDirectory(prefix="tq-released-") as name:
         directory = Path(name)
         prepare(directory, options.release)
         failed = []
         for tests in [options.tests] if options.tests else selection.select(directory, quick=options.quick):
-            failed += run_tests(directory, [f"--numprocesses={options.processes}", "--dist=loadfile", *tests])
+            failed += run_tests(directory, [*arguments, *tests])
         unlisted = confirm_failures(directory, differences.find_unlisted(failed, listed))
     if not options.tests and not options.quick:
         for test in differences.find_obsolete(failed, listed):

@@ -18,11 +18,19 @@ class Difference:
     kind: str = attrs.field(validator=validators.in_(KINDS))
     reason: str = attrs.field(validator=validators.min_len(1))
     tests: list[str]
+    hangs: bool = False
 
 
 def listed_tests(commit: str) -> set[str]:
-    tables = tomllib.loads(FILE.read_text("utf-8")).get(commit, [])
-    return {test for table in tables for test in Difference(**table).tests}
+    return {test for difference in _read(commit) for test in difference.tests}
+
+
+def hanging_tests(commit: str) -> set[str]:
+    return {test for difference in _read(commit) if difference.hangs for test in difference.tests}
+
+
+def _read(commit: str) -> list[Difference]:
+    return [Difference(**table) for table in tomllib.loads(FILE.read_text("utf-8")).get(commit, [])]
 
 
 def find_unlisted(failed: Iterable[str], listed: set[str]) -> list[str]:
