@@ -148,8 +148,8 @@ mutants: $(INSTALLED)  ## break a copy of the code with each mutation, and requi
 bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES)
 
-bench-docs: $(INSTALLED)  ## measure the capacity and the steady state, and update the performance page and the README [ROUNDS=5]
-	$(BIN)/python -m tests.tools.performance $(if $(ROUNDS),--rounds $(ROUNDS))
+bench-docs: $(INSTALLED)  ## measure the capacity and the steady state, and update the performance page and the README [PART=capacity or steady] [ROUNDS=5]
+	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
 
 bench-peers:  ## compare tq with other systems and update the documentation [PART=loopback, zones, tasks, asyncio, steps, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"

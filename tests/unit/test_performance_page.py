@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from math import inf
 
+import attrs
 import pytest
 
-from tests.tools.performance.capacity import Curve, find_sustained_rate
+from tests.tools.peers.common import PERFORMANCE_PAGE
+from tests.tools.performance import readme
+from tests.tools.performance.capacity import Curve, confirm, find_sustained_rate
 from tests.tools.performance.common import format_spread
 from tq.bench.capacity import Point
 
@@ -23,6 +26,45 @@ def test_sustained_rate_needs_most_rounds_at_every_lower_rate_too() -> None:
 def test_half_of_the_rounds_sustain_nothing() -> None:
     with pytest.raises(ValueError, match="500"):
         find_sustained_rate(build_curve({500: [9, 900]}))
+
+
+@pytest.mark.parametrize("fault", [{"start_p99_ms": 900}, {"rejected": 1}, {"is_retention_behind": True}])
+def test_confirmation_steps_down_from_the_curves_sustained_rate(fault: dict[str, int]) -> None:
+    curve, tried = build_curve({500: [9], 1_000: [9], 2_000: [9], 3_000: [900]}), []
+
+    def measure(rate: int) -> Point:
+        tried.append(rate)
+        return attrs.evolve(curve[rate][0], **(fault if rate > 1_000 else {}))
+
+    assert confirm(curve, measure).rate == 1_000
+    assert tried == [2_000, 1_000]
+
+
+@pytest.mark.parametrize("start_p99_ms", [9, 900])
+def test_rates_must_bracket_the_confirmed_rate(start_p99_ms: int) -> None:
+    with pytest.raises(ValueError, match="even 500"):
+        confirm(build_curve({500: [9]}), lambda rate: Point(rate, rate, 5, 5, start_p99_ms, 0, 0, 0))
+
+
+@pytest.mark.parametrize(
+    ("ratios", "is_lower_better", "expected"),
+    [
+        (("9.00 (8.00–9.50)", "2.00 (1.50–3.00)"), False, "Leads: 2.00 × B"),
+        (("0.50 (0.40–0.60)", "2.00 (1.50–3.00)"), False, "Trails: 0.50 × A"),
+        (("0.50 (0.40–0.60)", "2.00 (1.50–3.00)"), True, "Trails: 2.00 × B"),
+        (("0.50 (0.40–0.60)", "0.20 (0.10–0.30)"), True, "Leads: 0.50 × A"),
+        (("1.20 (0.90–1.40)", "2.00 (1.50–3.00)"), False, "Level: 1.20 × A"),
+    ],
+)
+def test_readme_compares_tq_with_the_best_peer(ratios: tuple[str, str], is_lower_better: bool, expected: str) -> None:
+    rows = "".join(f"| tq, one node ÷ {peer} | {ratio} |\n" for peer, ratio in zip("AB", ratios, strict=True))
+    page = f"<!-- peers: begin -->\n| Ratio | Speed |\n|---|---|\n{rows}<!-- peers: end -->"
+    assert readme.compare(page, readme.Comparison("", ("peers",), "Speed", is_lower_better), "One node") == expected
+
+
+def test_readme_has_the_figures_of_the_performance_page() -> None:
+    table = "\n".join(readme.format_table(PERFORMANCE_PAGE.read_text("utf-8")))
+    assert table in readme.README.read_text("utf-8"), "run `python -m tests.tools.performance.readme`"
 
 
 def test_round_that_fell_behind_stays_in_the_range() -> None:

@@ -26,6 +26,7 @@ from tq import limits
 from tq.bench.app_tasks import record_start, save_starts
 from tq.bench.measurements import Measurement, format_figure, get_percentile
 from tq.bench.processes import ProcessFailed
+from tq.bench.steady_state import EXPIRY_GRACE_SECONDS, PACE_TOLERANCE, Retention, has_expired
 from tq.bench.submitters import CONNECTIONS, Connection, Requests
 from tq.bench.testbed import OVERTIME_SECONDS
 from tq.bench.tls_testbed import TlsBenchCluster
@@ -55,10 +56,12 @@ class Point:
     rejected: int
     elections: int
     expired_leases: int
+    is_retention_behind: bool = False
 
     @property
     def is_sustained(self) -> bool:
-        return not self.rejected and self.submit_p99_ms < SUBMIT_MS_MAX and self.start_p99_ms < START_MS_MAX
+        is_prompt = self.submit_p99_ms < SUBMIT_MS_MAX and self.start_p99_ms < START_MS_MAX
+        return is_prompt and not self.rejected and not self.is_retention_behind
 
     def describe(self) -> str:
         latencies = {"submit p99": self.submit_p99_ms, "start p50": self.start_p50_ms, "start p99": self.start_p99_ms}
@@ -85,16 +88,29 @@ def summarize(points: Sequence[Point]) -> Iterator[Measurement]:
         yield row(f"Tasks started, {point.rate:,} offered", point.started_per_second, point.describe())
 
 
-def measure_rate(nodes: int, rate: int, seconds: float) -> Point:
-    """Offer ``rate`` tasks per second to a new cluster. Raises ``ProcessFailed``."""
-    with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder, TlsBenchCluster(nodes, Path(folder)) as cluster:
+def measure_rate(nodes: int, rate: int, seconds: float, keep_seconds: float | None = None) -> Point:
+    """Offer ``rate`` tasks per second to a new cluster. Raises ``ProcessFailed``.
+
+    With ``keep_seconds``, the cluster keeps finished tasks for about that long, and then their tombstones. The
+    measurement starts when the first tombstones expire.
+    """
+    settings, warm_up_seconds = None, WARM_UP_SECONDS
+    if keep_seconds is not None:
+        settings = Retention(round(rate * keep_seconds), round(1000 * keep_seconds)).settings
+        warm_up_seconds = 2 * keep_seconds + EXPIRY_GRACE_SECONDS
+    with (
+        tempfile.TemporaryDirectory(prefix="tq-bench-") as folder,
+        TlsBenchCluster(nodes, Path(folder), settings) as cluster,
+    ):
         cluster.start_workers(1, None, "tq.bench.app_tasks")
-        client, load = cluster.client, _Load(rate, seconds)
+        client, load = cluster.client, _Load(rate, seconds, warm_up_seconds)
         term = client.stats()["raft"]["term"]
         try:
             load.run(cluster.connection_options)
         except (ConnectionLost, OSError) as error:
             raise ProcessFailed(f"the load lost a connection: {error}\n{cluster.broker.tail()}") from error
+        # Tasks are purged in order, and their tombstones expire in order, so one task shows the progress of both.
+        is_retention_behind = keep_seconds is not None and not has_expired(client, load.old_task_id)
         path = Path(folder, "starts")
         saving = client.submit(save_starts.name, bytes(path), priority=limits.PRIORITY_MAX)
         client.wait(saving.id, timeout=OVERTIME_SECONDS)
@@ -111,17 +127,24 @@ def measure_rate(nodes: int, rate: int, seconds: float) -> Point:
         rejected=load.rejected,
         elections=stats["raft"]["term"] - term,
         expired_leases=stats["leases_expired"],
+        is_retention_behind=is_retention_behind,
     )
 
 
 class _Load:
-    """Submits tasks at random times. A task whose connection is full counts as offered, but is never sent."""
+    """Submits tasks at random times. A task whose connection is full counts as offered, but is never sent.
 
-    def __init__(self, rate: int, seconds: float) -> None:
+    Attributes:
+        old_task_id: A task whose age exceeds the warm-up when the load ends, by the delay that retention may have.
+    """
+
+    def __init__(self, rate: int, seconds: float, warm_up_seconds: float) -> None:
         self.rejected = 0
+        self.old_task_id = b""
         self.latencies: list[float] = []
         self._rate = rate
         self._seconds = seconds
+        self._warm_up_seconds = warm_up_seconds
         self._start_s = math.inf
         self._offered = 0
         self._requests = Requests(task_spec.Spec(b"", record_start.name, _PAYLOAD))
@@ -139,12 +162,15 @@ class _Load:
             for connection in connections:
                 selector.register(stack.enter_context(connection.socket), selectors.EVENT_READ, connection)
             due_s, turns = time.monotonic(), itertools.cycle(connections)
-            self._start_s = due_s + WARM_UP_SECONDS
+            self._start_s = due_s + self._warm_up_seconds
+            old_until_s = due_s + (1 - PACE_TOLERANCE) * self._seconds
             # The load continues until the last measured task has had time to start.
             while (now_s := time.monotonic()) < self._start_s + self._seconds + WARM_UP_SECONDS:
                 while due_s <= now_s:
                     self._submit(next(turns), due_s)
                     due_s += random.expovariate(self._rate)
+                if now_s < old_until_s:
+                    self.old_task_id = self._requests.last_task_id
                 for key, _events in selector.select(due_s - time.monotonic()):
                     self._read_responses(key.data)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from tq import TaskSpec
+from tq import Client, TaskSpec
 from tq.bench import host_info
 from tq.bench.processes import ProcessFailed, Settings
 from tq.bench.tasks import NOOP
@@ -140,15 +140,17 @@ class Load:
         for _queue, event, count in stats["events"]:
             events[event] += count
         # The broker does not count expired tombstones. They expire in order, so the watched ones show how many have.
-        while self._watched and self._watched[0][0] <= events["purged"] and self._has_expired(self._watched[0][1]):
-            self._expired = self._watched.popleft()[0]
+        client, watched = self._cluster.client, self._watched
+        while watched and watched[0][0] <= events["purged"] and has_expired(client, watched[0][1]):
+            self._expired = watched.popleft()[0]
         cpu_seconds = host_info.read_cpu_seconds(self._cluster.broker.pid)
         return Progress(time.monotonic(), cpu_seconds, events["completed"], events["purged"], self._expired)
 
-    def _has_expired(self, id: str) -> bool:
-        """Return whether neither a task nor a tombstone has this ID."""
-        try:
-            self._cluster.client.get(id, parts=0)
-        except NotFound as error:
-            return not error.detail.get("purged")
-        return False
+
+def has_expired(client: Client, id: str | bytes) -> bool:
+    """Return whether neither a task nor a tombstone has this ID."""
+    try:
+        client.get(id, parts=0)
+    except NotFound as error:
+        return not error.detail.get("purged")
+    return False

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from tq import Client
-from tq.bench.processes import TQ_COMMAND, ProcessFailed
+from tq.bench.processes import TQ_COMMAND, ProcessFailed, Settings
 from tq.bench.testbed import BenchCluster
 from tq.net.options import ConnectionOptions
 
@@ -27,15 +27,14 @@ def can_make_certificates() -> bool:
 class TlsBenchCluster(BenchCluster):
     """A local cluster for benchmarks, with freshly created certificates and TLS on every connection."""
 
-    def __init__(self, nodes: int, folder: Path) -> None:
+    def __init__(self, nodes: int, folder: Path, settings: Settings | None = None) -> None:
         """Create the certificates in ``folder`` and configure the brokers. Raises ``ProcessFailed``."""
         _run_certs("ca", "--directory", str(folder))
         _run_certs("issue", NODE, "--host", HOST, "--directory", str(folder))
         self._ca_file = folder / "ca.pem"
         files = {"ca_file": self._ca_file, "cert_file": folder / f"{NODE}.pem", "key_file": folder / f"{NODE}.key"}
-        super().__init__(
-            nodes, settings={"tls": {"clients": True, **{name: str(file) for name, file in files.items()}}}
-        )
+        tls = {"clients": True, **{name: str(file) for name, file in files.items()}}
+        super().__init__(nodes, settings={**(settings or {}), "tls": tls})
 
     def connect(self) -> Client:
         """Create an API key and return a client that uses it. Loopback brokers allow creating it without a key."""

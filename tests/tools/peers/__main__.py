@@ -17,6 +17,7 @@ from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
 from tests.tools.peers.coroutines import measure as coroutines
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
+from tests.tools.performance import readme
 from tq.bench import report
 from tq.bench.processes import interrupt_on_sigterm
 
@@ -57,6 +58,7 @@ def main() -> int:
             page = BENCHMARKS_PAGE if mark in INTERNAL_TABLES else PERFORMANCE_PAGE
             markers = (f"<!-- {mark}: begin (written by make bench-peers) -->", f"<!-- {mark}: end -->")
             report.write_between(page, "\n".join(lines), *markers)
+            readme.update()
     return 0
 
 

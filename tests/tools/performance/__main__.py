@@ -1,6 +1,6 @@
 """Measures the capacity curve and the steady state, and updates the performance page and the README.
 
-Run it with ``make bench-docs`` on an idle machine. Five rounds take about 12 minutes.
+Run it with ``make bench-docs`` on an idle machine. Five rounds take about 15 minutes.
 """
 
 from __future__ import annotations
@@ -8,17 +8,18 @@ from __future__ import annotations
 import argparse
 import tempfile
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
-from tests.tools.peers.common import PERFORMANCE_PAGE, ROOT
-from tests.tools.performance import capacity, chart, steady
+from tests.tools.peers.common import PERFORMANCE_PAGE
+from tests.tools.performance import capacity, chart, readme, steady
 from tq.bench import host_info, report
 from tq.bench.processes import interrupt_on_sigterm
 
 
-def write_table(page: Path, name: str, lines: Iterable[str]) -> None:
+def write_table(name: str, lines: Iterable[str]) -> None:
     markers = f"<!-- {name}: begin (written by make bench-docs) -->", f"<!-- {name}: end -->"
-    report.write_between(page, "\n".join(lines), *markers)
+    report.write_between(PERFORMANCE_PAGE, "\n".join(lines), *markers)
 
 
 def describe_run(round_count: int) -> list[str]:
@@ -27,21 +28,34 @@ def describe_run(round_count: int) -> list[str]:
     return ["", f"{round_count} rounds · {hardware} · {disk} ·", software]
 
 
-def publish_curves(curves: capacity.Curves, footer: list[str]) -> None:
-    for page in (PERFORMANCE_PAGE, ROOT / "README.md"):
-        write_table(page, "summary", capacity.format_summary(curves))
-    write_table(PERFORMANCE_PAGE, "capacity", [*capacity.format_curves(curves), *footer])
+def publish_capacity(round_count: int) -> None:
+    footer = describe_run(round_count)
+    curves = capacity.measure(round_count)
+    write_table("capacity", [*capacity.format_curves(curves), *footer])
     PERFORMANCE_PAGE.with_name("capacity.svg").write_text("\n".join(chart.draw(curves)) + "\n", "utf-8")
+    confirmed = {
+        name: capacity.confirm(curve, partial(capacity.measure_with_retention, name)) for name, curve in curves.items()
+    }
+    write_table("summary", capacity.format_summary(curves, confirmed))
+
+
+def publish_steady_state(round_count: int) -> None:
+    footer = describe_run(round_count)
+    write_table("steady", [*steady.format_table(steady.measure(round_count)), *footer])
+
+
+PARTS = {"capacity": publish_capacity, "steady": publish_steady_state}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.performance", description=__doc__)
+    parser.add_argument("part", nargs="?", choices=PARTS, help="measurement to run (default: all)")
     parser.add_argument("--rounds", type=int, default=5, help="how often to measure each figure (default: 5)")
-    round_count = parser.parse_args().rounds
+    options = parser.parse_args()
     interrupt_on_sigterm()
-    footer = describe_run(round_count)
-    publish_curves(capacity.measure(round_count), footer)
-    write_table(PERFORMANCE_PAGE, "steady", [*steady.format_table(steady.measure(round_count)), *footer])
+    for name in [options.part] if options.part else PARTS:
+        PARTS[name](options.rounds)
+        readme.update()
 
 
 if __name__ == "__main__":

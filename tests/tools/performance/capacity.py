@@ -1,18 +1,21 @@
-"""Repeats the scenario ``capacity`` in alternating rounds, and formats its tables."""
+"""Repeats the scenario ``capacity`` in alternating rounds, confirms its sustained rate, and formats its tables."""
 
 from __future__ import annotations
 
 import statistics
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import product, takewhile
 
 from tests.tools.peers.rounds import format_heading, format_row
 from tests.tools.performance.common import CLUSTERS, SECONDS, format_spread
 from tq.bench.capacity import Point, measure_rate
+from tq.bench.measurements import format_figure
 from tq.version import VERSION
 
-RATES = (500, 1_000, 2_000, 3_000, 5_000, 10_000, 20_000)
+RATES = (1_000, 2_000, 3_000, 5_000, 7_000, 10_000, 14_000, 20_000)
+CONFIRMATION_SECONDS = 60.0
+KEEP_SECONDS = 3.0
 COLUMNS = {
     "Started (tasks/s)": "started_per_second",
     "Submission p99 (ms)": "submit_p99_ms",
@@ -42,21 +45,41 @@ def find_sustained_rate(curve: Curve) -> int:
     return rates[-1]
 
 
-def format_summary(curves: Curves) -> Iterator[str]:
-    columns = [_summarize(curve) for curve in curves.values()]
-    yield from format_heading([f"Single submissions in tq {VERSION}: median (range)", *curves])
+def confirm(curve: Curve, measure_long: Callable[[int], Point]) -> Point:
+    """Return the long run at the highest rate that passes it, starting at the curve's sustained rate.
+
+    Raise ValueError if no rate passes, or if the curve's highest rate does, because the limit is then unknown.
+    """
+    candidate = find_sustained_rate(curve)
+    for rate in (rate for rate in reversed(curve) if rate <= candidate):
+        point = measure_long(rate)
+        if point.is_sustained and rate == max(curve):
+            raise ValueError(f"even {rate:,} tasks per second were sustained. Add a higher rate to RATES")
+        if point.is_sustained:
+            return point
+    raise ValueError(f"even {min(curve):,} tasks per second were not sustained with retention. Use an idle machine")
+
+
+def measure_with_retention(name: str, rate: int) -> Point:
+    point = measure_rate(CLUSTERS[name], rate, CONFIRMATION_SECONDS, KEEP_SECONDS)
+    print(f"confirmation, {name}: {point}", file=sys.stderr, flush=True)
+    return point
+
+
+def format_summary(curves: Curves, confirmed: dict[str, Point]) -> Iterator[str]:
+    columns = [_summarize(curve, confirmed[name]) for name, curve in curves.items()]
+    yield from format_heading([f"Single submissions in tq {VERSION}", *curves])
     for label in columns[0]:
         yield format_row([label, *(column[label] for column in columns)])
 
 
-def _summarize(curve: Curve) -> dict[str, str]:
-    rate = find_sustained_rate(curve)
+def _summarize(curve: Curve, confirmed: Point) -> dict[str, str]:
     started = [[point.started_per_second for point in points] for points in curve.values()]
     return {
-        "Sustained rate (tasks/s)": f"{rate:,}",
-        "Start latency at that rate, p50 (ms)": format_spread([point.start_p50_ms for point in curve[rate]]),
-        "Start latency at that rate, p99 (ms)": format_spread([point.start_p99_ms for point in curve[rate]]),
-        "Peak rate (tasks started/s)": format_spread(max(started, key=statistics.median)),
+        "Sustained rate (tasks/s)": f"{confirmed.rate:,}",
+        "Start latency at that rate, p50 (ms)": format_figure(confirmed.start_p50_ms),
+        "Start latency at that rate, p99 (ms)": format_figure(confirmed.start_p99_ms),
+        "Peak rate (tasks started/s): median (range)": format_spread(max(started, key=statistics.median)),
     }
 
 

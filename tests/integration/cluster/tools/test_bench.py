@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench import failover, flow_control, many_tenants, scenarios
+from tq.bench import capacity, failover, flow_control, many_tenants, scenarios, steady_state
 from tq.bench.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
@@ -135,3 +135,10 @@ def command_line(process: Path) -> str:
 def test_capacity_benchmark() -> None:
     peak, _sustained, point = scenarios.SCENARIOS["capacity"](attrs.evolve(TINY, seconds=2))
     assert 0 < point.value == peak.value < 2 * TINY.offered_rates[0]
+
+
+def test_capacity_benchmark_notices_that_retention_falls_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(capacity, "Retention", lambda tasks, _tombstone_ms: steady_state.Retention(tasks, 600_000))
+    point = capacity.measure_rate(1, 250, 1, keep_seconds=0.1)
+    assert point.started_per_second > 0
+    assert point.is_retention_behind

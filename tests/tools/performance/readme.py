@@ -1,0 +1,81 @@
+"""Derives the README's performance table from the performance page, so that each figure has one source."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tests.tools.peers.common import PERFORMANCE_PAGE, ROOT
+from tests.tools.peers.rounds import format_heading, format_row
+from tests.tools.performance.common import CLUSTERS
+from tq.bench import report
+
+README = ROOT / "README.md"
+MARKERS = "<!-- performance: begin (written by make bench-docs and make bench-peers) -->", "<!-- performance: end -->"
+RATIO = re.compile(r"([\d.]+) \(([\d.]+)–([\d.]+)\)")
+
+
+class Comparison(NamedTuple):
+    """A row of the README, from the ratios in ``column`` of the performance page's ``sections``."""
+
+    label: str
+    sections: tuple[str, ...]
+    column: str
+    is_lower_better: bool = False
+
+
+QUEUES = ("peers", "clusters on loopback")
+COMPARISONS = (
+    Comparison("Worker throughput", QUEUES, "Throughput"),
+    Comparison("Durable steps per second", ("peers with steps",), "Throughput"),
+    Comparison("Submission rate, 64 callers", QUEUES, "64 submitters"),
+    Comparison("Submission rate, one caller", QUEUES, "Submissions"),
+    Comparison("Start latency (lower is better)", QUEUES, "Start latency, random arrivals", is_lower_better=True),
+)
+
+
+def update() -> None:
+    report.write_between(README, "\n".join(format_table(PERFORMANCE_PAGE.read_text("utf-8"))), *MARKERS)
+
+
+def format_table(page: str) -> Iterator[str]:
+    sustained = read_cells(page, "summary")
+    batched = read_cells(page, "steady")
+    yield from format_heading(["Measurement", *CLUSTERS])
+    rates = [sustained["Sustained rate (tasks/s)", name] for name in CLUSTERS]
+    yield format_row(["Single submissions with TLS, sustained (tasks/s)", *rates])
+    medians = [batched[name, "Submitted, run and purged (tasks/s)"].split()[0] for name in CLUSTERS]
+    yield format_row(["Batches of 100 without TLS (tasks/s)", *medians])
+    for comparison in COMPARISONS:
+        yield format_row([comparison.label, *(compare(page, comparison, name) for name in CLUSTERS)])
+
+
+def compare(page: str, comparison: Comparison, cluster: str) -> str:
+    """Describe the ratio to the best other system. tq leads or trails only if it did so in every round."""
+    prefix = f"tq, {cluster.lower()} ÷ "
+    ratios = [
+        (*map(float, match.groups()), row.removeprefix(prefix).partition(",")[0])
+        for section in comparison.sections
+        for (row, column), cell in read_cells(page, section).items()
+        if row.startswith(prefix) and column == comparison.column and (match := RATIO.fullmatch(cell))
+    ]
+    if not ratios:
+        return "Not compared"
+    median, low, high, peer = max(ratios) if comparison.is_lower_better else min(ratios)
+    verdict = "Level" if low <= 1 <= high else "Leads" if (median < 1) == comparison.is_lower_better else "Trails"
+    return f"{verdict}: {median:.2f} × {peer}"
+
+
+def read_cells(page: str, section: str) -> dict[tuple[str, str], str]:
+    """Return the cells of a generated section's tables, by the row's first cell and the column's heading."""
+    text = page[page.index(f"<!-- {section}: begin") : page.index(f"<!-- {section}: end")]
+    cells = {}
+    for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
+        heading, _rule, *rows = ([cell.strip() for cell in line[1:-1].split("|")] for line in table.splitlines())
+        cells |= {(row[0], column): cell for row in rows for column, cell in zip(heading[1:], row[1:], strict=True)}
+    return cells
+
+
+if __name__ == "__main__":
+    update()
