@@ -45,7 +45,8 @@ def has_imminent_work(txn: ReadTxn, queues: Collection[int], serves_lane: Callab
     until_ms = now_ms + LIMIT_WAIT_MS_MAX
     # A task that has paused a limit sleeps for that pause, instead of waiting in the limit's queue.
     sleeping_ids = [id for kind in (Timer.DUE, Timer.WAKE) for id in _list_timers(txn, kind, until_ms, TIMERS_MAX)]
-    if any(task.queue in queues and task.named and task.named.paused_limit for task in _load(txn, sleeping_ids)):
+    pausing = (task for task in _load(txn, sleeping_ids) if task.named and task.named.paused_limit)
+    if any(task.queue in queues and serves_lane(inputs.queue_and_lane(txn, task)[1]) for task in pausing):
         return True
     return any(
         task.state is State.PENDING
