@@ -98,14 +98,15 @@ def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> 
     """A retry need not repair a failure that a completed step has tolerated. A running step may still complete.
 
     The retry of an awaiting task restarts a cancelled step with its earlier arguments. The retry of a parent does not
-    restart a withdrawn call after which a step has run and failed.
+    restart a withdrawn call after which a step has started.
     """
     if any(parent.name in completed_parents for parent in history.parents_of(call)):
         return True
     is_awaited = any(parent.way == "awaits" for parent in history.parents_of(call))
     continuing = {run.call.name for run in history.runs if run.is_running or (is_awaited and run.is_disturbed)}
-    failed_steps = history.failed if call.name in history.withdrawn and history.parents_of(call) else set()
-    steps = (history.succeeded | continuing | failed_steps) - history.handlers
+    if call.name in history.withdrawn and history.parents_of(call):
+        continuing = {run.call.name for run in history.runs}
+    steps = (history.succeeded | continuing) - history.handlers
     for evaluation in history.evaluations():
         if evaluation.outcomes[call.name] is Outcome.FAILED:
             before = Evaluation(history.case.workflow, {**evaluation.outcomes, call.name: Outcome.UNFINISHED})

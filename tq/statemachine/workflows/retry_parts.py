@@ -124,13 +124,13 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
 
 
 def _keeps_cancelled_members(ctx: ApplyContext, workflow: Workflow, part: Part) -> bool:
-    """Return whether a returned workflow has continued after a group, and then died in the next step.
+    """Return whether a returned workflow has continued after a group, so that the next step has run or has expired.
 
-    A cancelled member was then withdrawn on purpose, and did not cause the failure.
+    A cancelled member was then withdrawn on purpose, and did not stop the workflow.
     """
     following = records.read_parts_from(ctx.txn, workflow.id, part.number + 1, SLICE_PARTS) if workflow.owner else []
     step = next((load(ctx, each.id) for each in following if not each.is_error_handler), None)
-    return step is not None and step.state is State.DEAD and bool(step.fence)
+    return step is not None and (bool(step.fence) or step.state is State.EXPIRED)
 
 
 def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction) -> int:

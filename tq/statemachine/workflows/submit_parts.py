@@ -74,13 +74,13 @@ def _wait_for_unique_keys(ctx: ApplyContext, command: SubmitParts, batch: Workfl
         if holder is not None and holder.is_stopping:
             creator = records.find_creator(ctx.txn, holder)
             if creator is not None and creator.cancellation:
-                return _still_stopping_error()
+                return _still_stopping_error(holder)
     return None
 
 
-def _still_stopping_error() -> Backpressure:
+def _still_stopping_error(task: Task) -> Backpressure:
     message = "a task that this workflow reuses is still stopping after its cancellation. Try again"
-    return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000)
+    return Backpressure(message, retry_after=parked_work.STOPPING_POLL_MS / 1000, detail={"stopping": task.id.hex()})
 
 
 def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
@@ -99,7 +99,7 @@ def _restart_keyed_parts(ctx: ApplyContext, command: SubmitParts, batch: Workflo
         if task is not None and creator is not None and creator.id in cancelled:
             part = sharing.find_outermost(ctx, task)
             if isinstance(part, Task) and part.is_stopping:
-                return _still_stopping_error()
+                return _still_stopping_error(part)
             if _is_cancelled_part(ctx, creator, part.id):
                 reused[part.id] = creator
     for id, creator in sorted(reused.items(), key=lambda item: records.read_part_number(ctx.txn, item[0])):

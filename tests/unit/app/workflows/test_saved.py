@@ -339,8 +339,39 @@ def test_retry_after_a_failed_last_step_leaves_a_withdrawn_member_cancelled(brok
         assert (handle.status().state, "".join(rig.calls)) == ("completed", "ac+" + repeated)
 
 
+@pytest.mark.parametrize("ending", ["expiry", "cancelled step", "cancelled task"])
+def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelled(ending):
+    withdrawn, last = str(uuid4()), str(uuid4())
+
+    def build(rig):
+        members = [rig.step.task("a"), rig.step.options(id=withdrawn).task("b")]
+        return group(members, failed="skip").then(report.options(id=last).task())
+
+    with shop(build) as rig:
+
+        @rig.app.task(name="report", queue="last", expires_in=60, runtime="trio")
+        async def report() -> str:
+            await trio.sleep(30)
+            return "report"
+
+        handle = rig.plan.submit()
+        rig.broker.advance(1)
+        rig.app.handle(withdrawn).cancel()
+        rig.broker.worker(rig.app, queues=["steps"])
+        rig.broker.advance(100 if ending == "expiry" else 1)
+        rig.broker.worker(rig.app, queues=["last"])
+        rig.broker.advance(1)
+        if ending != "expiry":
+            (handle if ending == "cancelled task" else rig.app.handle(last)).cancel()
+        rig.broker.run_until_done()
+        assert rig.app.handle(last).status().state == ("expired" if ending == "expiry" else "cancelled")
+        handle.retry()
+        assert (handle.result(), rig.calls) == ("report", ["a"])
+
+
 @pytest.mark.parametrize("edition", EDITIONS)
-def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(edition):
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(edition, is_durable):
     app, published = App(edition=edition), []
 
     @app.task(unique="intro", runtime="trio")
@@ -355,7 +386,7 @@ def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(edition):
     def publish(upload: str) -> None:
         published.append(upload)
 
-    @app.task
+    @(app.durable_task if is_durable else app.task)(retry=Retry(max_attempts=1))
     def process(upload: str):
         return intro.task().then(group([publish.task(upload)]))
 
