@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tq import limits
-from tq.model.enums import FINAL_STATES, NO_FAILURE, State
+from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.workflow_parts import RetryCursor
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
@@ -124,13 +124,13 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
 
 
 def _keeps_cancelled_members(ctx: ApplyContext, workflow: Workflow, part: Part) -> bool:
-    """Return whether a returned workflow has continued after a group, so that the next step has run or has expired.
+    """Return whether a returned workflow has continued after a group, so that the next step has run or is out of time.
 
     A cancelled member was then withdrawn on purpose, and did not stop the workflow.
     """
     following = records.read_parts_from(ctx.txn, workflow.id, part.number + 1, SLICE_PARTS) if workflow.owner else []
     step = next((load(ctx, each.id) for each in following if not each.is_error_handler), None)
-    return step is not None and (bool(step.fence) or step.state is State.EXPIRED)
+    return step is not None and (bool(step.fence) or step.state is State.EXPIRED or step.reason == Reason.DEADLINE)
 
 
 def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction) -> int:

@@ -339,8 +339,11 @@ def test_retry_after_a_failed_last_step_leaves_a_withdrawn_member_cancelled(brok
         assert (handle.status().state, "".join(rig.calls)) == ("completed", "ac+" + repeated)
 
 
-@pytest.mark.parametrize("ending", ["expiry", "cancelled step", "cancelled task"])
-def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelled(ending):
+@pytest.mark.parametrize(
+    ("ending", "state"), [("expires_in", "expired"), ("deadline", "dead"), ("step", "cancelled"), ("task", "cancelled")]
+)
+def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelled(ending, state):
+    limit = {} if state == "cancelled" else {ending: 60}
     withdrawn, last = str(uuid4()), str(uuid4())
 
     def build(rig):
@@ -349,7 +352,7 @@ def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelle
 
     with shop(build) as rig:
 
-        @rig.app.task(name="report", queue="last", expires_in=60, runtime="trio")
+        @rig.app.task(name="report", queue="last", runtime="trio", **limit)
         async def report() -> str:
             await trio.sleep(30)
             return "report"
@@ -358,13 +361,13 @@ def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelle
         rig.broker.advance(1)
         rig.app.handle(withdrawn).cancel()
         rig.broker.worker(rig.app, queues=["steps"])
-        rig.broker.advance(100 if ending == "expiry" else 1)
+        rig.broker.advance(100 if limit else 1)
         rig.broker.worker(rig.app, queues=["last"])
         rig.broker.advance(1)
-        if ending != "expiry":
-            (handle if ending == "cancelled task" else rig.app.handle(last)).cancel()
+        if not limit:
+            (handle if ending == "task" else rig.app.handle(last)).cancel()
         rig.broker.run_until_done()
-        assert rig.app.handle(last).status().state == ("expired" if ending == "expiry" else "cancelled")
+        assert rig.app.handle(last).status().state == state
         handle.retry()
         assert (handle.result(), rig.calls) == ("report", ["a"])
 
