@@ -10,8 +10,8 @@ some.
   result that does not fit is rejected, and the worker reports it again. Small results are always accepted. The reserve
   is for claims, cancellations and purges: LMDB writes new pages before it frees old ones, so nothing could be deleted
   on a full disk.
-- A command is rejected if the disk itself cannot hold it, even if the store has unused space, because it is written to
-  the log first.
+- A command is rejected if the disk itself cannot hold it in both the log and the store, even if the store has unused
+  space. LMDB cannot reuse a page until two commits later, nor while a copy is open.
 - A leader with free space also rejects submissions if too few followers have space to commit them. Further entries
   would fill the other followers' disks and stop those nodes. An unreachable follower counts as full, but only while
   another follower is actually low on space.
@@ -39,6 +39,7 @@ from tq.system import Clock, Disk, RealDisk
 CHECK_INTERVAL_MS = 1_000
 COPIES = 2  # Accepted data is written twice: to the log and to the store.
 RESERVE_BYTES_MAX = 64 * limits.MIB
+OVERHEAD_BYTES = 4 * limits.MIB  # Left free for the pages that a checkpoint writes in addition to the commands' data.
 TIGHT_BYTES = 64 * limits.MIB  # This far above the watermark, the log shrinks before anything is rejected.
 DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle, ValuesSet)  # Commands that carry user data.
 SMALL_ITEM_BYTES = 1 * limits.KIB  # Commands with at most this size per task are always accepted.
@@ -114,7 +115,7 @@ class DiskWatch:
         self._next_check_ms = 0
         self._accepted_bytes = 0  # The size of the commands accepted since the last measurement.
         self._remeasure_after_bytes = 0  # How much can be accepted before measuring again.
-        self._physically_free_bytes: float = inf  # Free space on the disk itself, or infinity while it is not tight.
+        self._writable_bytes: float = inf  # What fits without reclaiming space, or infinity if the disk is not tight.
         # The free and reclaimable space above the reserve, or infinity while the disk is not low.
         self._bytes_above_reserve: float = inf
         self._low_peers_free_bytes: dict[str, int] = {}  # The free bytes of peers that are low on space.
@@ -182,23 +183,21 @@ class DiskWatch:
         self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - watermark)
 
         # Accepted commands will be written twice: to the log, and then to the store with its other unsaved changes.
-        pending_bytes = self._usage.pending_bytes(accepted_bytes)
-        free_after_log_bytes, store_bytes = self.free_bytes - pending_bytes, self._usage.dirty_bytes + pending_bytes
-        headroom_bytes = free_after_log_bytes - store_bytes - watermark
+        remaining_bytes = self.free_bytes - COPIES * self._usage.pending_bytes(accepted_bytes) - self._usage.dirty_bytes
+        headroom_bytes = remaining_bytes - watermark
         self.is_tight = headroom_bytes < TIGHT_BYTES
         # This limits the Raft log that is kept for lagging peers.
         self.log_bytes_max = max(0, headroom_bytes) if self.is_tight else None
         self._is_low = False
-        self._physically_free_bytes = self._bytes_above_reserve = inf
+        self._writable_bytes = self._bytes_above_reserve = inf
         if watermark and self.is_tight:
             # Space is short, so also count what can be reclaimed: unused pages in the store, and the compactable log.
-            reusable_bytes = self._usage.reusable_bytes
-            self._physically_free_bytes = free_after_log_bytes - max(0, store_bytes - reusable_bytes)
-            available_bytes = free_after_log_bytes - store_bytes + reusable_bytes + self._usage.compactable_log_bytes
-            self._is_low = available_bytes < low_threshold or self._physically_free_bytes < self._reserve_bytes // 2
+            available_bytes = remaining_bytes + self._usage.reusable_bytes + self._usage.compactable_log_bytes
+            self._is_low = available_bytes < low_threshold or remaining_bytes < self._reserve_bytes // 2
+            self._writable_bytes = remaining_bytes - min(OVERHEAD_BYTES, self._reserve_bytes // 2)
             if self._is_low:
                 self._bytes_above_reserve = available_bytes - self._reserve_bytes
-            headroom_bytes = min(available_bytes - watermark, self._physically_free_bytes)
+            headroom_bytes = min(available_bytes - watermark, self._writable_bytes)
         # Measure again when accepted data, which is written ``COPIES`` times, could have used half of the headroom.
         self._remeasure_after_bytes = max(0, headroom_bytes) // (2 * COPIES)
 
@@ -253,7 +252,7 @@ class DiskWatch:
             # ``operations`` is the number of items in the command, so this tests whether the average item is large.
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
-                available_bytes = self._physically_free_bytes  # Every command must at least fit on this node's disk.
+                available_bytes = self._writable_bytes  # Every command must at least fit on this node's disk.
                 # Submissions need no further check here, because they are rejected earlier when a disk is low.
                 if not isinstance(command, Submit) and (is_low or self._low_peers_free_bytes):
                     follower_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes

@@ -119,12 +119,12 @@ class Replica:
         self._compact_log()
 
     def _compact_log(self) -> None:
-        """Compact the Raft log once after each checkpoint.
+        """Compact the Raft log after each checkpoint, and whenever the disk is tight, because a checkpoint needs space.
 
         ``compactable_index`` may lower the limit, to keep the entries that a follower needs after its snapshot.
         """
         index = self._context.store.checkpointed_index
-        if index > self._compacted_for_index:
+        if index > self._compacted_for_index or self._context.node.journal.is_disk_low:
             self._compacted_for_index = index
             self._context.node.compact(self.snapshots.compactable_index(index))
 

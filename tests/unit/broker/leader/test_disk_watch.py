@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
 from tests.unit.broker.leader.disk_use import Use
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id, with_limits
-from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, TIGHT_BYTES, DiskWatch
+from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, OVERHEAD_BYTES, TIGHT_BYTES, DiskWatch
 from tq.errors import DiskFull
 from tq.limits import MIB
 from tq.protocol import messages as m
@@ -107,12 +107,12 @@ def test_log_needs_real_disk_space():
     assert not measure(watch, clock, disk, 250)
 
 
-def test_store_writes_reuse_its_free_pages():
+def test_checkpoint_needs_real_disk_space():
+    """The pages that a purge has just freed cannot be reused yet."""
     clock, disk = VirtualClock(), SimDisk()
-    watch = DiskWatch(disk, clock, 1_000, Use(reusable=1_500, dirty=400))
-    assert not measure(watch, clock, disk, 300)
-    watch = DiskWatch(disk, clock, 1_000, Use(reusable=100, dirty=400))
-    assert measure(watch, clock, disk, 549)
+    watch = DiskWatch(disk, clock, 1_000, Use(reusable=1 << 30, dirty=400))
+    assert not measure(watch, clock, disk, 650)
+    assert measure(watch, clock, disk, 649)
 
 
 def test_burst_cannot_cross_the_watermark_unnoticed():
@@ -168,7 +168,7 @@ def test_results_never_use_the_reserve():
 def test_command_is_rejected_if_the_disk_cannot_hold_it():
     """Unused space in the store does not help, because the command is written to the log first."""
     disk = SimDisk()
-    disk.fill_after(20 * MIB)
+    disk.fill_after(20 * MIB + OVERHEAD_BYTES)
     watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40))
     assert not watch.is_low
     for command in (SUBMIT, REPORT):
@@ -243,6 +243,25 @@ def test_low_disk_rejects_submissions_but_not_worker_requests():
     rig.disk.fill_after(2_000_000)
     rig.advance_ms(1_100)
     assert peer.submit(task(3)).items == [0]
+
+
+@pytest.mark.parametrize(("free", "is_compacted"), [(2 * MIB, True), (2 * TIGHT_BYTES, False)])
+def test_log_is_compacted_before_a_checkpoint_needs_its_space(free, is_compacted):
+    """The broker is killed between a checkpoint and the compaction that follows it."""
+    rig = BrokerRig(settings=with_limits(disk_free_min_bytes=MIB), segment_bytes=4_096)
+    peer = rig.connect()
+    for number in range(5):
+        peer.submit(task(number, payload=bytes(4_096)))
+    rig.broker.replica.applier.checkpoint()
+    checkpoint = rig.store.checkpointed_index
+    rig.crash()
+    rig.disk.fill_after(free)
+    rig.start()
+    base_index = rig.node.journal.base_index
+    rig.tick()
+    rig.tick()
+    assert rig.store.checkpointed_index == checkpoint
+    assert (rig.node.journal.base_index > base_index) == is_compacted
 
 
 # ---- on a leader and its followers --------------------------------------------------------------------
