@@ -169,6 +169,7 @@ def test_started(page: GuideApp) -> None:
     messages: list[Any] = []
     sent = page.tracked.delay()
     assert sent.get(timeout=TIMEOUT_S, on_message=messages.append) == "done"
+    messages = [body for body in messages if body["task_id"] == sent.id]  # Redis also passes those of earlier tasks.
     assert [body["status"] for body in messages] == ["STARTED", "SUCCESS"]
     assert messages[0]["result"]["hostname"] == f"w0@{page.backend.name}"
 
