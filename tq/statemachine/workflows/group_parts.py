@@ -20,7 +20,16 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_RETRIED, load, notify_children
-from tq.statemachine.workflows import dependencies, dependency_edges, group, mirrors, parked_work, records, sharing
+from tq.statemachine.workflows import (
+    dependencies,
+    dependency_edges,
+    group,
+    inputs,
+    mirrors,
+    parked_work,
+    records,
+    sharing,
+)
 from tq.statemachine.workflows.dependency_edges import SkipCause
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
@@ -28,6 +37,7 @@ from tq.store.tables import Table
 
 RetryFunction = Callable[[ApplyContext, Task, int], None]
 """The type of ``retry_purge.retry_task``."""
+DELEGATIONS_MAX: Final = 100  # How many levels of returned workflows are searched for the cause of a failure.
 RESTART_ACTIONS: Final = (group.AWAIT_STOP, group.RESTART, group.RESTART_UNCANCELLED)
 
 
@@ -148,8 +158,20 @@ def restart_uncancelled_member(
     if isinstance(item, Group):
         if item.state is State.DEAD:
             retry_uncancelled(ctx, item, delay_ms)
-    elif item.state is not State.CANCELLED:
+    elif not _ended_by_cancellation(ctx, item):
         restart_member(ctx, id, delay_ms, started_at, retry_task)
+
+
+def _ended_by_cancellation(ctx: ApplyContext, task: Task) -> bool:
+    """Return whether a task was cancelled, or died because of a cancellation in the workflow that it returned."""
+    causes, cause = dependency_edges.RootCauseFinder(ctx.txn), task.id
+    for _ in range(DELEGATIONS_MAX):
+        state, _reason = dependency_edges.read_state(ctx.txn, cause)
+        delegated = inputs.read_delegate(ctx.txn, cause)
+        if state is not State.DEAD or delegated is None:
+            return state is State.CANCELLED
+        cause = causes.find_in(delegated[0])
+    return False
 
 
 def _has_failed(item: Task | Group) -> bool:

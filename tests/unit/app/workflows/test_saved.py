@@ -339,6 +339,48 @@ def test_retry_after_a_failed_last_step_leaves_a_withdrawn_member_cancelled(brok
         assert (handle.status().state, "".join(rig.calls)) == ("completed", "ac+" + repeated)
 
 
+RETURNED_BY_MEMBER = {
+    "call": lambda first, rig: first,
+    "chain": lambda first, rig: first.then(rig.step.task("c")),
+    "group": lambda first, rig: group([first]),
+    "chord": lambda first, rig: group([first]).then(rig.step.task("c")),
+}
+
+
+@pytest.mark.parametrize("shape", RETURNED_BY_MEMBER)
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("ending", ["cancelled step", "cancelled workflow", "failed step"])
+def test_retry_after_a_failed_last_step_reruns_a_members_workflow_only_if_it_failed(shape, depth, ending):
+    first, member = str(uuid4()), str(uuid4())
+
+    def build(rig):
+        return group([rig.step.task("a"), expand.options(id=member).task(depth)], failed="skip").then(
+            rig.step.task("+")
+        )
+
+    with shop(build) as rig:
+
+        @rig.app.task(name="expand", queue="members")
+        def expand(levels: int):
+            call = rig.step.options(id=first).task("b")
+            return expand.task(levels - 1) if levels else RETURNED_BY_MEMBER[shape](call, rig)
+
+        rig.broker.worker(rig.app, queues=["members"])
+        rig.broken.update("b+")
+        handle = rig.plan.submit()
+        rig.broker.advance(1)
+        if ending == "cancelled step":
+            rig.app.handle(first).cancel()
+        elif ending == "cancelled workflow":
+            rig.app.workflow(member).cancel()
+        finish(rig)
+        rig.broken.clear()
+        rig.calls.clear()
+        handle.retry()
+        finish(rig)
+        assert (handle.status().state, "b" in rig.calls) == ("completed", ending == "failed step")
+
+
 @pytest.mark.parametrize(
     ("ending", "state"), [("expires_in", "expired"), ("deadline", "dead"), ("step", "cancelled"), ("task", "cancelled")]
 )
