@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import celery
 
 from tests.tools.soak import celery_shop, shop
-from tq import BrokerUnavailable, Client, NotFound, TaskHandle, as_completed
+from tq import BrokerUnavailable, Client, NotFound, TaskCancelled, TaskFailed, TaskHandle, as_completed
 
 ROUND_S = 6
 TENANTS_PER_ROUND = 30  # This fills the caches of task templates and limit keys in a quarter of an hour.
@@ -51,6 +51,22 @@ def run_failures(name: str) -> None:
     client.retry(declined.id)
 
 
+def run_workflows(name: str) -> None:
+    """Cancel, retry and cancel a returned and a submitted workflow. Retention must then remove their records."""
+    returned, deadline_s = shop.bill_never.submit(name), time.monotonic() + TIMEOUT_S
+    while returned.status().state != "waiting":
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+    for id in (returned.id, shop.bill_never(name).submit().id):
+        workflow = shop.app.workflow(id)
+        workflow.cancel()
+        with suppress(TaskCancelled, TaskFailed):
+            workflow.result(timeout=TIMEOUT_S)
+        workflow.retry()
+        workflow.progress()
+        workflow.cancel()
+
+
 def run_celery(_name: str) -> None:
     add = celery_shop.add
     assert celery.chord([add.s([1]), add.s([2])])(add.s()).get(timeout=TIMEOUT_S) == 3
@@ -85,7 +101,7 @@ def main(rate: int, web_address: str) -> None:
         next_round_s = time.monotonic() + ROUND_S
         try:
             shop.ping.submit_many([("x" * 100,)] * (rate * ROUND_S))
-            for use in (run_tasks, run_checkout, run_failures, run_celery, operate):
+            for use in (run_tasks, run_checkout, run_failures, run_workflows, run_celery, operate):
                 use(f"customer-{number}")
             browse(web_address)
         except (BrokerUnavailable, OSError) as error:  # On a busy machine, a request can time out.

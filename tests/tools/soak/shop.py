@@ -42,6 +42,13 @@ def bill_twice(customer: str) -> Workflow[int]:
     return group([bill.task(customer), bill.task(customer)]).then(total)
 
 
+@app.task
+def bill_never(customer: str) -> Workflow[int]:
+    """No worker serves the queue of the first step, so this workflow can always be cancelled."""
+    blocked = ping.options(queue="unserved").task()
+    return blocked.then(group([bill.task(customer), bill.task(customer)], failed="skip")).then(total)
+
+
 @app.batch_task(size=3, wait=1)
 def measure(texts: list[str]) -> list[int]:
     return [len(text) for text in texts]
