@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import TqError
-from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
+from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks.task import Task
@@ -166,9 +166,10 @@ def _ended_by_cancellation(ctx: ApplyContext, task: Task) -> bool:
     """Return whether a task was cancelled, or died because of a cancellation in the workflow that it returned."""
     causes, cause = dependency_edges.RootCauseFinder(ctx.txn), task.id
     for _ in range(DELEGATIONS_MAX):
-        state, _reason = dependency_edges.read_state(ctx.txn, cause)
+        state, reason = dependency_edges.read_state(ctx.txn, cause)
         delegated = inputs.read_delegate(ctx.txn, cause)
-        if state is not State.DEAD or delegated is None:
+        # A deadline cancels the returned workflow, so that cancellation is not the cause.
+        if state is not State.DEAD or reason == Reason.DEADLINE or delegated is None:
             return state is State.CANCELLED
         cause = causes.find_in(delegated[0])
     return False

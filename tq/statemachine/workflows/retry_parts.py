@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
+from tq.model.task_spec import ON_SUCCESS
 from tq.model.workflow_parts import RetryCursor
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
@@ -124,13 +125,15 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
 
 
 def _keeps_cancelled_members(ctx: ApplyContext, workflow: Workflow, part: Part) -> bool:
-    """Return whether a returned workflow has continued after a group, so that the next step has run or is out of time.
+    """Return whether a returned workflow has continued after a tolerant group: the next step has run or is out of time.
 
     A cancelled member was then withdrawn on purpose, and did not stop the workflow.
     """
     following = records.read_parts_from(ctx.txn, workflow.id, part.number + 1, SLICE_PARTS) if workflow.owner else []
     step = next((load(ctx, each.id) for each in following if not each.is_error_handler), None)
-    return step is not None and (bool(step.fence) or step.state is State.EXPIRED or step.reason == Reason.DEADLINE)
+    if step is None or (part.id, ON_SUCCESS) in dependency_edges.read_edges_for_retry(ctx.txn, step):
+        return False
+    return bool(step.fence) or step.state is State.EXPIRED or step.reason == Reason.DEADLINE
 
 
 def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction) -> int:

@@ -349,12 +349,13 @@ RETURNED_BY_MEMBER = {
 
 @pytest.mark.parametrize("shape", RETURNED_BY_MEMBER)
 @pytest.mark.parametrize("depth", [0, 1])
-@pytest.mark.parametrize("ending", ["cancelled step", "cancelled workflow", "failed step"])
+@pytest.mark.parametrize("ending", ["cancelled step", "cancelled workflow", "failed step", "deadline"])
 def test_retry_after_a_failed_last_step_reruns_a_members_workflow_only_if_it_failed(shape, depth, ending):
     first, member = str(uuid4()), str(uuid4())
+    limit = {"deadline": 60} if ending == "deadline" else {}
 
     def build(rig):
-        return group([rig.step.task("a"), expand.options(id=member).task(depth)], failed="skip").then(
+        return group([rig.step.task("a"), expand.options(id=member, **limit).task(depth)], failed="skip").then(
             rig.step.task("+")
         )
 
@@ -373,12 +374,32 @@ def test_retry_after_a_failed_last_step_reruns_a_members_workflow_only_if_it_fai
             rig.app.handle(first).cancel()
         elif ending == "cancelled workflow":
             rig.app.workflow(member).cancel()
+        rig.broker.advance(100)
         finish(rig)
         rig.broken.clear()
         rig.calls.clear()
         handle.retry()
         finish(rig)
-        assert (handle.status().state, "b" in rig.calls) == ("completed", ending == "failed step")
+        assert (handle.status().state, "b" in rig.calls) == ("completed", "cancelled" not in ending)
+
+
+@pytest.mark.parametrize("limit", ["deadline", "expires_in"])
+def test_retry_reruns_the_cancelled_member_of_a_strict_group_whose_next_step_is_out_of_time(limit):
+    cancelled = str(uuid4())
+
+    def build(rig):
+        members = [rig.step.task("a"), rig.step.options(id=cancelled).task("b")]
+        return group(members).then(rig.join.options(**{limit: 60}))
+
+    with shop(build) as rig:
+        handle = rig.plan.submit()
+        rig.broker.advance(1)
+        rig.app.handle(cancelled).cancel()
+        rig.broker.advance(100)
+        finish(rig)
+        handle.retry()
+        finish(rig)
+        assert handle.result() == "ab"
 
 
 @pytest.mark.parametrize(
