@@ -154,10 +154,13 @@ def test_web_ui_requires_api_key(composition: Composition) -> None:
 
 def test_prometheus_sees_all_nodes(composition: Composition) -> None:
     program = "import urllib.request as r; print(r.urlopen('http://prometheus:9090/api/v1/query?query=sum(up)').read().decode())"
-    composition.eventually(
-        "three brokers and the worker are up",
-        lambda: json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"][0]["value"][1] == "4",
-    )
+
+    def read_sums() -> list[str]:
+        """Return no sum before the first scrape."""
+        rows = json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"]
+        return [row["value"][1] for row in rows]
+
+    composition.eventually("three brokers and the worker are up", lambda: read_sums() == ["4"])
 
 
 def test_worker_image_keeps_its_code_out_of_volumes() -> None:
