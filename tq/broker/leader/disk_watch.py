@@ -39,7 +39,7 @@ from tq.system import Clock, Disk, RealDisk
 CHECK_INTERVAL_MS = 1_000
 COPIES = 2  # Accepted data is written twice: to the log and to the store.
 RESERVE_BYTES_MAX = 64 * limits.MIB
-OVERHEAD_BYTES = 4 * limits.MIB  # Left free for the pages that a checkpoint writes in addition to the commands' data.
+OVERHEAD_BYTES = 1 * limits.MIB  # Left free for the pages that a checkpoint writes in addition to the commands' data.
 TIGHT_BYTES = 64 * limits.MIB  # This far above the watermark, the log shrinks before anything is rejected.
 DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle, ValuesSet)  # Commands that carry user data.
 SMALL_ITEM_BYTES = 1 * limits.KIB  # Commands with at most this size per task are always accepted.

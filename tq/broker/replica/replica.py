@@ -59,7 +59,8 @@ class Replica:
         # The replicated settings that were last compared with this node's.
         self._settings_seen: Settings | None = None
         self._checkpoint_started_ms = clock.monotonic_ms()
-        self._compacted_for_index = store.checkpointed_index
+        # The previous process may have died before it compacted the log, and the next checkpoint may need that space.
+        self._compacted_for_index = 0
         self._indexes_at_ticks = deque([store.checkpointed_index], maxlen=3)
         self.applier = applier = Applier(
             store,
@@ -119,12 +120,12 @@ class Replica:
         self._compact_log()
 
     def _compact_log(self) -> None:
-        """Compact the Raft log after each checkpoint, and whenever the disk is tight, because a checkpoint needs space.
+        """Compact the Raft log once after each checkpoint.
 
         ``compactable_index`` may lower the limit, to keep the entries that a follower needs after its snapshot.
         """
         index = self._context.store.checkpointed_index
-        if index > self._compacted_for_index or self._context.node.journal.is_disk_low:
+        if index > self._compacted_for_index:
             self._compacted_for_index = index
             self._context.node.compact(self.snapshots.compactable_index(index))
 

@@ -245,8 +245,7 @@ def test_low_disk_rejects_submissions_but_not_worker_requests():
     assert peer.submit(task(3)).items == [0]
 
 
-@pytest.mark.parametrize(("free", "is_compacted"), [(2 * MIB, True), (2 * TIGHT_BYTES, False)])
-def test_log_is_compacted_before_a_checkpoint_needs_its_space(free, is_compacted):
+def test_restart_compacts_the_log_before_a_checkpoint_needs_its_space():
     """The broker is killed between a checkpoint and the compaction that follows it."""
     rig = BrokerRig(settings=with_limits(disk_free_min_bytes=MIB), segment_bytes=4_096)
     peer = rig.connect()
@@ -255,13 +254,12 @@ def test_log_is_compacted_before_a_checkpoint_needs_its_space(free, is_compacted
     rig.broker.replica.applier.checkpoint()
     checkpoint = rig.store.checkpointed_index
     rig.crash()
-    rig.disk.fill_after(free)
+    rig.disk.fill_after(2 * MIB)
     rig.start()
     base_index = rig.node.journal.base_index
     rig.tick()
-    rig.tick()
     assert rig.store.checkpointed_index == checkpoint
-    assert (rig.node.journal.base_index > base_index) == is_compacted
+    assert rig.node.journal.base_index > base_index
 
 
 # ---- on a leader and its followers --------------------------------------------------------------------
