@@ -127,8 +127,9 @@ class _Scenario(ClientMiddleware):
             return
         self._disturb(PARENTS, PARTS)
         self._history.note("cancel")
+        if self._history.cancelled_s is None:  # A second cancellation does not change a cleanup that has begun.
+            self._history.is_cancelled_by_id = is_by_id
         self._history.record_cancellation()
-        self._history.is_cancelled_by_id = is_by_id
         self._history.completed_at_cancellation = self._list_completed()
         self._handle(is_by_id).cancel()
 
