@@ -50,7 +50,9 @@ SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True, has_worker_
 EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.9.0: editions
 NINTH = Release("12940072", 10, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
+# 0.10.0: whole-workflow cancellation and retry
+TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
 PREVIOUS = RELEASES[-1]
 
 
