@@ -23,7 +23,6 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retry_purge import RETRYABLE
 from tq.statemachine.workflows import group, inputs
 from tq.statemachine.workflows.group_record import Group
-from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 CHECKED_MAX: Final = 10_000
@@ -71,5 +70,4 @@ def _find_retried_ids(txn: ReadTxn, child_id: bytes) -> set[bytes] | None:
 
 
 def _read(txn: ReadTxn, id: bytes) -> t.Task | Group | None:
-    raw = txn.get(Table.TASKS, id)
-    return group.read(txn, id) if raw is None else t.unpack(id, raw)
+    return t.read_task(txn, id) or group.read(txn, id)

@@ -25,12 +25,11 @@ from tq.model.views import TaskView
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.tasks import bulk_jobs
-from tq.statemachine.tasks.task import unpack
+from tq.statemachine.tasks.task import read_task
 from tq.statemachine.views import queries
 from tq.statemachine.views.dry_run import PAGE_BYTES, dry_run
 from tq.statemachine.views.filters import Filter
 from tq.statemachine.views.task_view import task_view, view_bytes
-from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.system import Clock
 
@@ -225,9 +224,8 @@ class JobHandlers:
         """
         txn, rows = self._replica.txn, []
         for id in ids:
-            raw = txn.get(Table.TASKS, id)
-            if raw is not None:
-                task = unpack(id, raw)
+            task = read_task(txn, id)
+            if task is not None:
                 # Describe the task without its payload or result, and remove what the caller may not see.
                 rows.append(redact_task(txn, requester, task_view(txn, task, 0)))
                 if task.spec_bytes + view_bytes(rows[-1]) >= PAGE_BYTES // limits.DRY_RUN_SAMPLE_TASKS:

@@ -45,10 +45,9 @@ def attach_watched(txn: ReadTxn, machine: StateMachine, principal: Principal, gr
 
 
 def _read(txn: ReadTxn, machine: StateMachine, principal: Principal, id: bytes) -> WatchedTask | None:
-    raw = txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(txn, id)
+    if task is None:
         return None
-    task = t.unpack(id, raw)
     if task.state not in FINAL_STATES or machine.queue_name(task.queue) not in principal.queues:
         return None
     # A stored spec lacks the dependencies, and the hook may not need a large payload.

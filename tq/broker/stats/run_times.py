@@ -25,7 +25,6 @@ from tq.model.chart_data import ClusterHistory, NodeHistory, RunTimesRow, Timing
 from tq.model.enums import EventKind, State
 from tq.statemachine.event_batch import EventRun
 from tq.statemachine.tasks import task as t
-from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 TYPES_MAX: Final = 100
@@ -119,8 +118,7 @@ class RunTimes:
         samples, self._samples = self._samples, {}
         for key, sample in samples.items():
             for id in sample.ids:
-                raw = get_txn().get(Table.TASKS, id)
-                task = None if raw is None else t.unpack(id, raw)
+                task = t.read_task(get_txn(), id)
                 # A promise completes without ever starting.
                 if task is not None and task.state is State.COMPLETED and task.started_ms:
                     self._add(task, sample.weight, has_type_row=key != _OTHER_TYPES)

@@ -77,8 +77,7 @@ def _find_counter(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
     intermediate tasks of a chain (``is_step``) are counted only as finished or unfinished. A member that was skipped or
     replaced without this being a failure is counted as ``UNNEEDED``.
     """
-    raw = txn.get(Table.TASKS, id)
-    item = group.read(txn, id) if raw is None else t.unpack(id, raw)
+    item = t.read_task(txn, id) or group.read(txn, id)
     if item is None:
         return None
     if is_step:

@@ -43,10 +43,9 @@ def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data
     the stored checkpoint is at least as new, by fencing token and sequence ``number``. Otherwise it is APPLIED.
     """
     txn = ctx.txn
-    raw = txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(txn, id)
+    if task is None:
         return stale_status(None)
-    task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
         return stale_status(task.state)
     key = keys.checkpoint(id)

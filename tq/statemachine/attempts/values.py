@@ -46,10 +46,9 @@ def set_values(ctx: ApplyContext, command: ValuesSet) -> list[ReportStatus]:
 
 
 def _set_value(ctx: ApplyContext, id: bytes, fence: int, value: ValueWrite) -> ReportStatus:
-    raw = ctx.txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(ctx.txn, id)
+    if task is None:
         return stale_status(None)
-    task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
         return stale_status(task.state)
     return write(ctx, task, value)

@@ -104,7 +104,7 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     if limit_ids is None:
         return None
     spec = parse(txn.get(Table.SPECS, task.id) or b"")
-    if task.state_value == key_limits.ORDER_BLOCKED:
+    if task.limit_status == key_limits.ORDER_BLOCKED:
         holder = key_limits.find_order_holder(txn, limit_ids.order)
         if holder is None:
             raise AssertionError(f"task {task.id.hex()} is blocked by an order key that no task holds")
@@ -125,7 +125,7 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
             raise AssertionError("a rate key blocks tasks but has no rate")
         key, _rate = spec.rate_key or ("", "")
         return kinds.KeyRateReached(key, rate, rate.next_start_ms(limit.moment_ns))
-    return None if task.state_value == key_limits.READY else kinds.BehindSameKey()
+    return None if task.limit_status == key_limits.READY else kinds.BehindSameKey()
 
 
 def _count_ahead(txn: ReadTxn, task: Task, own_lane: int) -> kinds.Queued:

@@ -145,8 +145,7 @@ def holds_keyed_promise(ctx: ApplyContext, id: bytes) -> bool:
     for item_id in found:  # The list grows while it is traversed.
         if item_id.startswith(PROMISE_ID_PREFIX):
             return True
-        raw = txn.get(Table.TASKS, item_id)
-        item = group.read(txn, item_id) if raw is None else t.unpack(item_id, raw)
+        item = t.read_task(txn, item_id) or group.read(txn, item_id)
         if item is None or (item_id == id and item.state in FINAL_STATES and item.state is not State.COMPLETED):
             continue
         if isinstance(item, Task):
@@ -178,11 +177,10 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     Returns whether a task, promise or group with this ID exists. If the item is an open promise that was created only
     for ``task_id`` (its ``kept_for`` option), it is also registered for cancellation when that task finishes.
     """
-    raw = ctx.txn.get(Table.TASKS, id)
-    if raw is None:
+    item = t.read_task(ctx.txn, id)
+    if item is None:
         # A group needs no flag, because the automatic purge always checks whether a task still needs the group.
         return group.read(ctx.txn, id) is not None
-    item = t.unpack(id, raw)
     # For a task or promise, the automatic purge makes that check only if one of these flags is set.
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN

@@ -125,10 +125,9 @@ def _append_step(
     is stored together with the value, or not at all.
     """
     txn = ctx.txn
-    raw = txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(txn, id)
+    if task is None:
         return stale_status(None)
-    task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
         return stale_status(task.state)
     header = read_header(txn, task)

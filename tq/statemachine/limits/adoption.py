@@ -17,11 +17,8 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits, task_limits
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT
-from tq.statemachine.tasks.retention import as_compared, content_hash, submitted_content_hash
+from tq.statemachine.tasks.spec_changes import replace_spec
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.workflows.edge_rows import read_edges
-from tq.statemachine.workflows.inputs import read_inputs
-from tq.store import keys
 from tq.store.tables import Table
 
 POSTPONE_MS: Final = 10 * limits.SECOND_MS
@@ -70,7 +67,7 @@ def _drop_obsolete(ctx: ApplyContext, task: Task, uses: list[LimitUse], capacity
 
 def _add_keys(ctx: ApplyContext, task: Task, fields: dict[str, Any]) -> None:
     """Give a leased task a concurrency key or rate key that it lacks. After an error, nothing has changed."""
-    txn, raw = ctx.txn, ctx.txn.get(Table.SPECS, task.id) or b""
+    raw = ctx.txn.get(Table.SPECS, task.id) or b""
     ctx.add_cost(len(raw))
     original = parse(raw)
     spec = original._replace(**{name: pair for name, pair in fields.items() if getattr(original, name) is None})
@@ -78,12 +75,6 @@ def _add_keys(ctx: ApplyContext, task: Task, fields: dict[str, Any]) -> None:
         check_counts("limits", spec.limits, (spec.concurrency_key is not None) + (spec.rate_key is not None))
     except InvalidRequest:  # A spec must stay a valid submission. The task's header has the limits that apply.
         spec = spec._replace(limits=())
-    raw = encode_with(spec, options_of(raw))
-    parse(raw)
-    if submitted_content_hash(txn, task.id) is None:
-        submitted = original._replace(depends_on=read_edges(txn, task.id), inputs=read_inputs(txn, task.id))
-        txn.put(Table.KEYS, keys.submitted_content(task.id), content_hash(as_compared(submitted, ctx.state_format)))
-    txn.put(Table.SPECS, task.id, raw)
-    task.spec_bytes = len(raw)
+    replace_spec(ctx, task, original, encode_with(spec, options_of(raw)))
     task_limits.attach(task)
     key_limits.add_to_lease(ctx, task, spec)

@@ -25,7 +25,7 @@ values is applied to its keys in slices (the KEYS_SET timer).
 Each key of a named limit (``named_limit.py``) blocks tasks in the same way, across all queues. It also keeps a head out
 of READY until better lanes have had their head start (``gates.py``). ``charges.py`` charges it.
 
-A task's header holds the IDs of its limits (``KeyLimitIds``), so no spec needs to be read. Its ``state_value`` says
+A task's header holds the IDs of its limits (``KeyLimitIds``), so no spec needs to be read. Its ``limit_status`` says
 where a pending task is. An entry reads each limit once and writes it at the end. A limit's ID starts with its queue's
 number.
 
@@ -174,14 +174,14 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
 def enqueue(ctx: ApplyContext, task: Task) -> None:
     """Queue a newly pending task that has an order key, concurrency key or rate key.
 
-    ``task.state_value`` is set to whether the task is claimable or what blocks it. A task that has an
+    ``task.limit_status`` is set to whether the task is claimable or what blocks it. A task that has an
     ``order_position`` was pending before, for example before a retry. It already holds its order key, if it has one, so
     it waits only for its concurrency key and rate key.
     """
     limit_ids = _task_limits(task)
     lane_key, position = ready_key_parts(ctx, task)
     if limit_ids.order_position != NO_POSITION:
-        task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
+        task.limit_status = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
     # The concurrency or rate that a submission specified is deleted once its key has been idle for a while. That may
     # have happened while this task was scheduled or waiting, so restore any missing values from its spec.
@@ -191,7 +191,7 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
             _configure(ctx, limit, concurrency=spec.concurrency_key[1])
         if spec.rate_key is not None and not (limit := _load_limit(ctx, limit_ids.rate)).rate:
             _configure(ctx, limit, rate=spec.rate_key[1])
-    task.limits, task.state_value = _enqueue_first_time(ctx, task.id, limit_ids, lane_key, position)
+    task.limits, task.limit_status = _enqueue_first_time(ctx, task.id, limit_ids, lane_key, position)
 
 
 def _enqueue_first_time(
@@ -238,8 +238,7 @@ def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
 
     ``is_granted`` means that the task is starting, so it uses up capacity of its limits.
     """
-    # While a task is pending, `state_value` records whether it is claimable or what blocks it.
-    status, task.state_value = task.state_value, 0
+    status, task.limit_status = task.limit_status, 0
     if status == ORDER_BLOCKED:  # The task was still waiting for its order key, so it is in neither place.
         return
     lane_key, position = ready_key_parts(ctx, task)

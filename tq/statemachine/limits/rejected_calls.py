@@ -13,7 +13,7 @@ from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import Timer
 from tq.statemachine.limits import task_limits
 from tq.statemachine.log_formats import RESUME_WAKES_FORMAT
-from tq.statemachine.tasks.task import Event, Task, unpack
+from tq.statemachine.tasks.task import Event, Task, read_task
 from tq.statemachine.tasks.transitions import must_load, save, to_pending
 from tq.statemachine.workflows.dependencies import resume
 from tq.store import keys
@@ -40,9 +40,8 @@ def add(ctx: ApplyContext, task: Task, limit: bytes, delay_ms: int) -> None:
 
 def is_listed(txn: ReadTxn, id: bytes) -> bool:
     """Return whether a running task has paused a limit that was not resumed since. Its worker polls for that."""
-    raw = txn.get(Table.TASKS, id)
-    named = None if raw is None else unpack(id, raw).named
-    return named is not None and bool(named.paused_limit)
+    task = read_task(txn, id)
+    return task is not None and task.named is not None and bool(task.named.paused_limit)
 
 
 def wake(ctx: ApplyContext, limit: bytes) -> None:

@@ -13,12 +13,12 @@ from tq.statemachine.salvage.rows import (
     Losses,
     add_if_missing,
     read_suffixes,
-    read_task,
     read_tasks,
     replace_timers,
 )
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import read_task
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import group, mirrors
 from tq.statemachine.workflows.group_record import COLUMNS, STEP_ENDED, STEP_UNFINISHED, UNFINISHED_STATES, Group

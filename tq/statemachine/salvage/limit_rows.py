@@ -24,12 +24,12 @@ from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.salvage.rows import (
     delete_prefix,
     read_suffixes,
-    read_task,
     read_tasks,
     replace_timers,
 )
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import read_task
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import inputs
 from tq.store import keys
@@ -158,9 +158,9 @@ def _rebuild_subqueues(txn: Txn, counts: _LimitCounts) -> None:
     for task, ids, lane, position in _read_candidates(txn):
         prefix = keys.subqueue(ids.subqueue, lane)
         if not ids.counted_ids:
-            task.state_value = key_limits.READY
+            task.limit_status = key_limits.READY
         elif txn.first(Table.KEYS, prefix + position[keys.POSITION_PRIORITY], prefix + position):
-            task.state_value = key_limits.BEHIND_HEAD
+            task.limit_status = key_limits.BEHIND_HEAD
         else:
             head_rows += _place_head(txn, task, list(map(counts.get, ids.counted_ids)), lane, position)
         txn.put(Table.TASKS, task.id, task.pack())
@@ -173,10 +173,10 @@ def _place_head(
     txn: ReadTxn, task: t.Task, own: list[Limit], lane: bytes, position: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows of a subqueue's head, and count them. If its blocker is unknown, its first limit decides again."""
-    is_ready = task.state_value == key_limits.READY
+    is_ready = task.limit_status == key_limits.READY
     blocker = next((limit for limit in own if txn.get(Table.KEYS, keys.limit_head(limit.id, lane, position))), None)
     if not is_ready and blocker is None:
-        task.state_value, blocker = key_limits.BLOCKED_HEAD, own[0]
+        task.limit_status, blocker = key_limits.BLOCKED_HEAD, own[0]
         blocker.timer_ms = queries.log_time_ms(txn)
     for limit in own:
         if is_ready or limit is blocker:

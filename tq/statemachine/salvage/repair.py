@@ -217,7 +217,7 @@ def _rebuild_indexes(txn: Txn) -> None:
                 add_if_missing(txn, Table.TIMERS, keys.timer(kind, time_ms, task.id))
         if holds_unique_key(task):
             txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
-        if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value):
+        if task.state is State.PENDING and not (task.flags & t.LIMITED and task.limit_status):
             queue, lane = inputs.queue_and_lane(txn, task)
             key = keys.READY.pack(queue, lane, 255 - task.priority, task.ready_index, task.ready_ordinal)
             txn.put(Table.READY, key, task.id)
@@ -248,5 +248,5 @@ def _list_timers(txn: ReadTxn, task: t.Task) -> dict[Timer, int]:
     elif task.state is State.WAITING and task.reason in SUSPENDED_REASONS:
         timers[Timer.WAKE] = task.due_ms
     elif task.state in FINAL_STATES and task.flags & t.OWN_RETENTION:
-        timers[Timer.KEPT] = task.state_value
+        timers[Timer.KEPT] = task.purge_ms
     return timers

@@ -33,11 +33,6 @@ def read_tasks(txn: ReadTxn) -> Iterator[t.Task]:
     return (t.unpack(id, raw) for id, raw in scan(txn, Table.TASKS))
 
 
-def read_task(txn: ReadTxn, id: bytes) -> t.Task | None:
-    raw = txn.get(Table.TASKS, id)
-    return None if raw is None else t.unpack(id, raw)
-
-
 def read_suffixes(txn: ReadTxn, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows of KEYS that have a prefix, without that prefix."""
     return ((key.removeprefix(prefix), value) for key, value in scan(txn, Table.KEYS, prefix))

@@ -16,12 +16,12 @@ from tq.statemachine.salvage.rows import (
     Losses,
     add_if_missing,
     read_suffixes,
-    read_task,
     read_tasks,
     replace_timers,
 )
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import read_task
 from tq.statemachine.tasks.transitions import PARENT_ENDED
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import inputs
@@ -69,7 +69,7 @@ def _clear_dependencies(txn: Txn, task: t.Task, losses: Losses) -> None:
 
 def _restore_edges(txn: Txn, task: t.Task, losses: Losses) -> list[tuple[bytes, int]]:
     """Return a task's unresolved edges. If any of them is lost, the task waits for all its edges again."""
-    if task.state is not State.WAITING or not task.state_value or task.reason not in (Reason.NONE, Reason.ASLEEP):
+    if task.state is not State.WAITING or not task.waits_left or task.reason not in (Reason.NONE, Reason.ASLEEP):
         return []
     edges: Edges = ()
     if suspension_record.is_suspended(task):
@@ -78,12 +78,12 @@ def _restore_edges(txn: Txn, task: t.Task, losses: Losses) -> list[tuple[bytes, 
         else:  # The task wakes up, and its replay reports the wait again.
             txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
             task.due_ms = queries.log_time_ms(txn)
-    elif len(unresolved_edges(txn, task)) < task.state_value:
+    elif len(unresolved_edges(txn, task)) < task.waits_left:
         if (delegated := inputs.read_delegate(txn, task.id)) is not None:
             edges = ((delegated[0], ON_DONE),)
         elif has_open_dependencies(txn, task):
             edges = read_edges(txn, task.id)
-        task.state_value = len(edges)
+        task.waits_left = len(edges)
         if not edges:
             losses.incomplete[task.id] = "dependencies"
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)

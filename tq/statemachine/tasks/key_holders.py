@@ -11,7 +11,7 @@ from typing import Final
 
 from tq import limits
 from tq.statemachine.table_scan import scan
-from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, unpack
+from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, read_task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -36,7 +36,7 @@ def is_key_held(txn: ReadTxn, unique_hash: bytes) -> bool:
 
 def select_shared(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
     """Return the IDs of the tasks whose unique key another task holds."""
-    return [id for id in ids if (task := _read(txn, id)) is not None and find_other_key_holder(txn, task)]
+    return [id for id in ids if (task := read_task(txn, id)) is not None and find_other_key_holder(txn, task)]
 
 
 def scan_shared_keys(txn: ReadTxn) -> Iterator[tuple[Task, Task] | None]:
@@ -44,7 +44,7 @@ def scan_shared_keys(txn: ReadTxn) -> Iterator[tuple[Task, Task] | None]:
     rows = islice(scan(txn, Table.KEYS, keys.unique_prefix(b"")), SCANNED_KEYS_MAX)
     for (first, _), (second, _) in pairwise(rows):  # The holders of one key have adjacent rows.
         if first[: -limits.ID_BYTES] == second[: -limits.ID_BYTES]:
-            one, other = _read(txn, first[keys.UNIQUE_HOLDER_ID]), _read(txn, second[keys.UNIQUE_HOLDER_ID])
+            one, other = read_task(txn, first[keys.UNIQUE_HOLDER_ID]), read_task(txn, second[keys.UNIQUE_HOLDER_ID])
             if one is not None and other is not None and find_other_key_holder(txn, one):
                 yield one, other
                 continue
@@ -64,8 +64,3 @@ class SecondHolders:
         self.by_job[job_id] = self.by_job.get(job_id, 0) + 1
         if len(self.by_job) > COUNTED_JOBS_MAX:
             del self.by_job[next(iter(self.by_job))]
-
-
-def _read(txn: ReadTxn, id: bytes) -> Task | None:
-    raw = txn.get(Table.TASKS, id)
-    return None if raw is None else unpack(id, raw)

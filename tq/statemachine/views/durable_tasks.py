@@ -69,8 +69,7 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
             if number % _YIELD_AFTER_TASKS == 0:
                 yield
             txn = get_txn()
-            raw = txn.get(Table.TASKS, id)
-            task = None if raw is None else t.unpack(id, raw)
+            task = t.read_task(txn, id)
             status = None if task is None or not _matches(txn, task, query) else durable_status(txn, task)
             if task is None or status is None:
                 continue

@@ -197,5 +197,4 @@ class _Search:
         return dependency_edges.read_state(self._txn, id)[0] not in (None, *FINAL_STATES)
 
     def _read(self, id: bytes) -> Task | None:
-        raw = self._txn.get(Table.TASKS, id)
-        return None if raw is None else t.unpack(id, raw)
+        return t.read_task(self._txn, id)

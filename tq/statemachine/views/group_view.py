@@ -148,9 +148,8 @@ def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[TaskView | None, 
 
     The view is None if the member was purged. ``parts`` is a combination of the ``task_view.PART_*`` flags.
     """
-    raw = txn.get(Table.TASKS, id)
-    if raw is not None:
-        task = t.unpack(id, raw)
+    task = t.read_task(txn, id)
+    if task is not None:
         return task_view(txn, task, parts), task.spec_bytes
     nested_group = group.read(txn, id)
     return None if nested_group is None else group_view(nested_group), 0

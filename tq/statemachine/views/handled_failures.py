@@ -75,10 +75,9 @@ def _accepts_failures(txn: ReadTxn, id: bytes, group_id: bytes) -> bool:
 
 def _has_passed(txn: ReadTxn, parent_id: bytes, items: list[bytes]) -> bool:
     """Return whether a parent has completed, or is healthy and no longer waits for any of these tasks and groups."""
-    raw = txn.get(Table.TASKS, parent_id)
-    if raw is None:
+    parent = t.read_task(txn, parent_id)
+    if parent is None:
         return False
-    parent = t.unpack(parent_id, raw)
     if parent.state is State.COMPLETED:
         return True
     if parent.state not in (State.PENDING, State.RUNNING) and not suspension_record.is_suspended(parent):

@@ -20,7 +20,6 @@ from tq.model.views import AttemptView
 from tq.statemachine import key_values
 from tq.statemachine.attempts import history
 from tq.statemachine.tasks import task as t
-from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 KEEP_MS_MAX: Final = 7 * 86_400_000
@@ -49,10 +48,9 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     The result is empty unless the attempt is running, timed out, crashed or reached its deadline. A second entry lists
     the fencing tokens of the task's attempts, so that the lines can be found and deleted after the task is purged.
     """
-    raw = txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(txn, id)
+    if task is None:
         return {}
-    task = t.unpack(id, raw)
     rows = [row for row, _size in history.read_rows_lazily(txn, task, is_reversed=True)]
     is_running = task.state is State.RUNNING and task.fence == fence
     # ``_ERRORS_BY_OUTCOME`` has exactly the outcomes for which log lines are kept.

@@ -76,10 +76,10 @@ def get_task(txn: ReadTxn, id: bytes, parts: int, is_visible: VisibilityCheck = 
 
 def load_task(txn: ReadTxn, id: bytes) -> t.Task:
     """Return a task's header. Raises NotFound, also for the ID of a group."""
-    raw = txn.get(Table.TASKS, id)
-    if raw is None:
+    task = t.read_task(txn, id)
+    if task is None:
         raise task_not_found(txn, id)
-    return t.unpack(id, raw)
+    return task
 
 
 def state_of(txn: ReadTxn, id: bytes) -> str | None:
@@ -145,8 +145,7 @@ def queue_waits_ms(txn: ReadTxn, grants: list[Any]) -> list[int]:
     for spec in parse_each([grant[GRANT_SPEC] for grant in grants]):
         if not isinstance(spec, Spec):
             raise AssertionError("the state machine has accepted this spec")
-        raw = txn.get(Table.TASKS, spec.id)
-        task = None if raw is None else t.unpack(spec.id, raw)
+        task = t.read_task(txn, spec.id)
         waits_ms.append(0 if task is None else max(0, task.started_ms - task.due_ms))
     return waits_ms
 
@@ -241,8 +240,8 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
         if raw is None:
             raise AssertionError(f"leased task {id.hex()} is missing from the store")
         grace_ms = None
-        if t.flags_of(raw) & t.CANCELLING:  # ``state_value`` is then the end of the grace period.
-            grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
+        if t.flags_of(raw) & t.CANCELLING:
+            grace_ms = max(0, t.unpack(id, raw).grace_end_ms - now_ms)
         yield key[keys.HELD_SESSION], id, keys.unpack_u64(value), grace_ms
 
 

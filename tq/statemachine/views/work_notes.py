@@ -103,7 +103,7 @@ def _check_future_tasks(machine: StateMachine, txn: ReadTxn, coverage: _Coverage
     prefix = keys.parents(b"")  # Suspended tasks also have this row.
     waiting = (key.removeprefix(prefix) for key in _scan_keys(txn, Table.KEYS, prefix))
     for id in chain(scheduled, waiting):
-        task = _read(txn, id)
+        task = t.read_task(txn, id)
         kind = None if task is None else _classify(machine, task, coverage)
         yield None if task is None or kind is None else _build_note(machine, kind, task)
 
@@ -132,8 +132,3 @@ def _build_note(machine: StateMachine, kind: str, *tasks: Task) -> DeclarationNo
 
 def _scan_keys(txn: ReadTxn, table: Table, prefix: bytes) -> Iterator[bytes]:
     return (key for key, _value in islice(scan(txn, table, prefix), SCANNED_ROWS_MAX))
-
-
-def _read(txn: ReadTxn, id: bytes) -> Task | None:
-    raw = txn.get(Table.TASKS, id)
-    return None if raw is None else t.unpack(id, raw)

@@ -152,6 +152,5 @@ def _order_key_held(id: bytes, key: str | None, holder: bytes) -> stored_text.Me
 
 def _read_unfinished(txn: ReadTxn, id: bytes) -> Task | Group | None:
     """Return the task or group with this ID, or None if it has finished or does not exist."""
-    raw = txn.get(Table.TASKS, id)
-    item = group.read(txn, id) if raw is None else t.unpack(id, raw)
+    item = t.read_task(txn, id) or group.read(txn, id)
     return None if item is None or item.state in FINAL_STATES else item

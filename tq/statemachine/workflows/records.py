@@ -158,8 +158,7 @@ def is_part(txn: ReadTxn, workflow_id: bytes, id: bytes) -> bool:
 
 
 def read_item(txn: ReadTxn, id: bytes) -> Task | Group | None:
-    raw = txn.get(Table.TASKS, id)
-    return group.read(txn, id) if raw is None else t.unpack(id, raw)
+    return t.read_task(txn, id) or group.read(txn, id)
 
 
 def find_creator(txn: ReadTxn, item: Task | Group) -> Workflow | None:

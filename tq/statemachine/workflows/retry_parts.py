@@ -5,7 +5,7 @@ the search at the first step that has already used the outcome before it. Failur
 stay as they are. It then restarts the remaining parts in order, so that each finds its dependency unfinished again.
 
 A client drives the slices of its own retry (``retry_workflow.py``). For a retried owner, the work queue drives them
-while that task is waiting, with no dependency yet and a ``state_value`` of 0. The owner first takes its order key.
+while that task is waiting, with no dependency yet and a ``waits_left`` of 0. The owner first takes its order key.
 """
 
 from __future__ import annotations

@@ -44,8 +44,8 @@ def _retry(ctx: ApplyContext, command: WorkflowRetry) -> Progress:
     workflow = records.read_reported(ctx.txn, task.id)
     if task.state in FINAL_STATES or workflow is None:
         return _retry_item(ctx, command)
-    # With a `state_value` of 0, the task is about to take its result, or is restarting the parts itself.
-    return _advance(ctx, command, workflow) if task.state_value else Progress(None)
+    # With a `waits_left` of 0, the task is about to take its result, or is restarting the parts itself.
+    return _advance(ctx, command, workflow) if task.waits_left else Progress(None)
 
 
 def _has_failed(ctx: ApplyContext, id: bytes) -> bool:
