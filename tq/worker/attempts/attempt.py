@@ -6,6 +6,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+from tq.model.task_spec import Spec
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import AttemptContext
 from tq.worker.handlers import Handler
@@ -45,18 +46,22 @@ class RunningAttempt:
         "payload",
         "read_lines",
         "sent_lines",
+        "spec",
         "started_ms",
         "stop_reason",
         "successor",
         "timeout_ms",
     )
 
-    def __init__(self, id: bytes, fence: int, payload: bytes, handler: Handler, context: AttemptContext) -> None:
+    def __init__(
+        self, id: bytes, fence: int, payload: bytes, handler: Handler, context: AttemptContext, spec: Spec | None = None
+    ) -> None:
         self.id = id
         self.fence = fence
         self.payload = payload
         self.handler = handler
         self.context = context
+        self.spec = spec  # A batch has none of its own.
         self.stop_reason: StopReason | None = None  # Set when the worker asks the handler to stop.
         self.is_finished = False  # The handler has finished and its slot is free.
         self.is_abandoned = False  # The worker no longer holds the lease, so the outcome is discarded.

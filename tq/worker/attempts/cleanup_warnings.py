@@ -9,6 +9,7 @@ from tq.model import cleanup_rows
 from tq.model.task_spec import Spec
 from tq.protocol.grants import GrantRow, StepLogPage
 from tq.worker.attempts.state import AttemptState
+from tq.worker.attempts.type_warnings import TypeWarnings
 from tq.worker.durable.writer import Row
 from tq.worker.handlers import Handlers
 
@@ -39,8 +40,7 @@ class CleanupWarnings:
     def __init__(self, handlers: Handlers, log_event: Callable[[str, dict[str, Any]], None]) -> None:
         self.is_supported = True
         self._handlers = handlers
-        self._log_event = log_event
-        self._warned: set[tuple[str, str]] = set()
+        self._warn = TypeWarnings(CLEANUP_HINTS, log_event).warn
 
     def check_grant(self, spec: Spec, grant: GrantRow) -> None:
         """Check a task whose code has ``wait_for_cleanup=True``."""
@@ -57,8 +57,3 @@ class CleanupWarnings:
         handler = self._handlers.get(context.type)
         if handler is not None and handler.wait_for_cleanup is None and any(undo for _row, undo, _progress in rows):
             self._warn(KEY_RELEASED_EVENT, context.type, context.id_bytes)
-
-    def _warn(self, event: str, type_: str, id: bytes) -> None:
-        if (event, type_) not in self._warned:
-            self._warned.add((event, type_))
-            self._log_event(event, {"type": type_, "id": id.hex(), "hint": CLEANUP_HINTS[event]})

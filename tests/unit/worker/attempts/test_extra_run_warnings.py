@@ -1,0 +1,87 @@
+"""A worker warns once per task type when a handler overlaps or repeats despite its options."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tq import App, Fatal, Retry, step
+from tq.testing import memory_broker
+from tq.worker.attempts.extra_run_warnings import BATCH_REPEATED_EVENT, OVERRUN_EVENT
+
+ONCE = Retry(max_attempts=1)
+
+
+async def block() -> None:
+    """Outlast an interruption, like a blocking call."""
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(100)
+    await asyncio.sleep(1.5)
+
+
+def run_twice(app, submit, event) -> list[dict]:
+    with memory_broker() as broker:
+        worker = broker.run(app)
+        for _ in range(2):
+            submit()
+            broker.run_until_done()
+            broker.advance(5)
+        return [fields for name, fields in worker.log_events if name == event]
+
+
+@pytest.mark.parametrize("time_limit", ["timeout", "deadline"])
+@pytest.mark.parametrize("key", ["order_key", "concurrency_key", "unique"])
+def test_overrun_with_a_key_is_reported(time_limit, key):
+    app = App(edition=2027)
+    task = app.task(name="write", retry=ONCE)(block).options(**{time_limit: 3, key: "page"})
+    (warning,) = run_twice(app, task.submit, OVERRUN_EVENT)
+    assert (warning["type"], warning["despite"]) == ("write", [key])
+
+
+@pytest.mark.parametrize("owner", ["task", "step"])
+@pytest.mark.parametrize(("value", "expected"), [({"concurrency": 1}, [["limit api"]]), ({"rate": "5/s"}, [])])
+def test_overrun_is_reported_only_for_concurrency_limits(owner, value, expected):
+    app = App(edition=2027)
+    limits = [app.limit("api", **value)]
+    call = step(block, limits=limits) if owner == "step" else block
+
+    @app.durable_task(name="write", timeout=3, retry=ONCE, limits=limits if owner == "task" else [])
+    async def write() -> None:
+        await call()
+
+    assert [warning["despite"] for warning in run_twice(app, write.submit, OVERRUN_EVENT)] == expected
+
+
+def test_handler_that_stops_in_time_is_not_reported():
+    app = App(edition=2027)
+
+    @app.task(name="write", timeout=3, retry=ONCE)
+    async def write() -> None:
+        await asyncio.sleep(100)
+
+    assert not run_twice(app, write.options(order_key="page").submit, OVERRUN_EVENT)
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "items", "is_raised", "count"),
+    [
+        ({"retry": ONCE}, KeyError, 4, True, 1),
+        ({"give_up_on": KeyError}, KeyError, 4, True, 1),
+        ({}, Fatal, 4, True, 1),
+        ({"retry": Retry(max_attempts=2)}, KeyError, 4, True, 0),
+        ({"retry": ONCE}, KeyError, 1, True, 0),
+        ({"retry": ONCE}, KeyError, 4, False, 0),
+    ],
+)
+def test_repeated_batch_is_reported_if_its_policy_forbids_a_retry(options, error, items, is_raised, count):
+    app = App(edition=2027)
+
+    @app.batch_task(name="send", size=4, **options)
+    def send(numbers: list[int]) -> list[Exception | None]:
+        if is_raised:
+            raise error("invalid address")
+        return [error("invalid address") for _ in numbers]
+
+    assert len(run_twice(app, lambda: send.submit_many([(1,)] * items), BATCH_REPEATED_EVENT)) == count
