@@ -6,13 +6,61 @@ The app cannot import them when it is created, because they import the module th
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from types import ModuleType
 
+from tq.app.task import BoundTask
 from tq.errors import ConfigError, InvalidRequest
 from tq.util.app_loading import is_module_missing
+from tq.util.warn_once import OnceLogger
 
 
-def check_module_names(include: Iterable[str]) -> tuple[str, ...]:
+class IncludedModules:
+    """The modules that one app lists."""
+
+    def __init__(self, app: object, include: Iterable[str]) -> None:
+        self._app = app
+        self._names = _check_names(include)
+        self._failed: set[str] = set()
+        self._log = OnceLogger()
+
+    def import_all(self) -> None:
+        """Import the modules in order. Raises ``ConfigError`` if one does not exist. Their own exceptions propagate."""
+        for name in self._names:
+            apps = _list_declaring_apps(_import(name))
+            if apps and self._app not in apps:
+                self._log.warn(
+                    name,
+                    "tq: `App(include=...)` lists the module %s, but that module declares its tasks on another app, "
+                    "so this app has neither those tasks nor their schedules. Import this app in that module instead "
+                    "of creating a second one.",
+                    name,
+                )
+
+    def import_until(self, is_declared: Callable[[], bool]) -> None:
+        """Import modules until one has declared a result's type.
+
+        A process that only reads results may lack the workers' libraries, so a failure is logged instead of raised.
+        """
+        for name in self._names:
+            if is_declared():
+                return
+            if name in self._failed:
+                continue
+            try:
+                _import(name)
+            except Exception as error:  # noqa: BLE001 - A module can raise anything.
+                self._failed.add(name)
+                self._log.warn(
+                    name,
+                    "tq: cannot import the module %s, which `App(include=...)` lists, so the results of its tasks are "
+                    "not converted to their declared types. Make it importable in this process. The error was %r.",
+                    name,
+                    error,
+                )
+
+
+def _check_names(include: Iterable[str]) -> tuple[str, ...]:
     """Return the names as a tuple. Raises ``InvalidRequest`` unless they are a list of absolute module names."""
     requirement = 'must be a list of module names as in an import statement, such as ["shop.tasks"]'
     if isinstance(include, str) or not isinstance(include, Iterable):
@@ -24,15 +72,20 @@ def check_module_names(include: Iterable[str]) -> tuple[str, ...]:
     return names
 
 
-def import_modules(names: Iterable[str]) -> None:
-    """Import the modules in order. Raises ``ConfigError`` if one does not exist. Their own exceptions propagate."""
-    for name in names:
-        try:
-            importlib.import_module(name)
-        except ModuleNotFoundError as error:
-            if not is_module_missing(name, error):
-                raise
-            raise ConfigError(
-                f"cannot find module {name!r}, which `App(include=...)` lists. Write its full name as in an import "
-                'statement, such as "shop.tasks".'
-            ) from error
+def _import(name: str) -> ModuleType:
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not is_module_missing(name, error):
+            raise
+        raise ConfigError(
+            f"cannot find module {name!r}, which `App(include=...)` lists. Write its full name as in an import "
+            'statement, such as "shop.tasks".'
+        ) from error
+
+
+def _list_declaring_apps(module: ModuleType) -> list[object]:
+    """Return the app of each task that the module defines, or imports from its own submodules."""
+    # `isinstance` would evaluate lazy proxies, such as Django's settings.
+    tasks = [value for value in list(vars(module).values()) if issubclass(type(value), BoundTask)]
+    return [task.app for task in tasks if f"{task.__module__}.".startswith(f"{module.__name__}.")]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Callable, Iterator
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -132,3 +133,50 @@ def test_pipe_gets_advice_unless_the_other_operand_accepts_it() -> None:
         for right in operands:
             with pytest.raises(TypeError, match=r"\.then\("):
                 left | right
+
+
+TYPED = """
+from datetime import date
+from included.jobs import app
+
+@app.task(name="today")
+def today() -> date: ...
+"""
+
+
+def read_foreign_result(app, method="handle"):
+    """Run a task on another app, as a separate worker would, and read its result through ``app``."""
+    other = App()
+    today = other.task(name="today")(lambda: "2030-01-31")
+    with inline(other) as broker, app.use(broker.client):
+        return getattr(app, method)(today.submit().id).result()
+
+
+@pytest.mark.parametrize("method", ["handle", "workflow"])
+def test_result_has_the_type_that_an_included_module_declares(project, method):
+    assert read_foreign_result(project(reports=TYPED), method) == date(2030, 1, 31)
+
+
+def test_result_is_readable_without_the_workers_libraries(project, caplog):
+    app = project(reports="import library_of_the_workers")
+    assert [read_foreign_result(app) for _ in range(2)] == ["2030-01-31"] * 2
+    assert [record.args[0] for record in caplog.records if record.name == "tq.app"] == ["included.reports"]
+
+
+OWN_APP = "import tq; other = tq.App()\n@other.task\ndef foreign(): ...\n"
+
+
+@pytest.mark.parametrize(("code", "count"), [(OWN_APP, 1), (OWN_APP + REPORTS, 0), (REPORTS, 0), ("", 0)])
+def test_module_with_only_another_apps_tasks_gets_a_warning(project, caplog, code, count):
+    app = project(reports=code)
+    app.task(name="own")(lambda: None)
+    start_test_worker(app)
+    assert [record.args for record in caplog.records if record.name == "tq.app"] == [("included.reports",)] * count
+
+
+def test_schedule_of_a_file_with_two_names_gets_a_warning(project, tmp_path, caplog):
+    app = project()
+    (tmp_path / "included/alias.py").symlink_to("reports.py")
+    importlib.import_module("included.alias")
+    assert len(app.crons) == len(app.cron_plans()) == 2
+    assert [record.args[1:] for record in caplog.records] == [("included.alias", "included.reports")]
