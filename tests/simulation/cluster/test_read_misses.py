@@ -4,6 +4,8 @@ import pytest
 
 from tests.simulation.cluster.scripting import ScriptClient, leader_and_followers, task_id
 from tq.errors import BrokerUnavailable, NotFound
+from tq.model.task_spec import Spec, encode
+from tq.model.workflow_parts import PartRole, WorkflowBatch
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 
@@ -14,6 +16,7 @@ MISSES = [
     (m.ExplainTask, {"id": UNKNOWN}),
     (m.GroupMembers, {"id": UNKNOWN}),
     (m.GetValues, {"id": UNKNOWN}),
+    (m.GetWorkflow, {"id": UNKNOWN}),
     (m.Jobs, {"id": UNKNOWN}),
     (m.Limits, {"name": "unknown"}),
     (m.Crons, {"name": "unknown"}),
@@ -79,3 +82,20 @@ def test_abandoned_read_gets_one_response(cluster):
     cluster.run(2_000)
     with pytest.raises(BrokerUnavailable):
         client.answer(rid)
+
+
+@pytest.mark.parametrize("replicated", [0, 1], ids=["no request", "the last step"])
+def test_lagging_follower_finds_an_acknowledged_workflow(cluster, replicated):
+    leader, follower, _ = leader_and_followers(cluster)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, follower)
+    roles = [int(PartRole.STEP), int(PartRole.ERROR_HANDLER)]
+    for number, role in enumerate(roles):
+        cluster.run(200)
+        if number == replicated:
+            cluster.network.cut(leader, follower)
+        batch = WorkflowBatch(task_id(1), number, [[0, role]], is_last=number == 1, owner=None)
+        writer.call(m.SubmitTask, [encode(Spec(task_id(1 + number), "t", b""))], True, None, None, None, list(batch))
+    rid = reader.ask(m.GetWorkflow, task_id(1))
+    cluster.run(20)
+    cluster.network.heal()
+    assert reader.answer(rid).roles == roles

@@ -29,13 +29,14 @@ from tq.statemachine.limits import limit_changes
 from tq.statemachine.queues.interning import find_number
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import limit_views, queries
+from tq.statemachine.workflows import records
 from tq.store import keys
 
 RETRY_MS: Final = 50
 IDENTIFYING_FILTERS: Final = ("id_prefix", "tag", "payload")
 """The filters with which a listing looks for particular tasks."""
 
-TaskRead = m.GetTask | m.WaitTask | m.ExplainTask | m.GroupMembers | m.GetValues
+TaskRead = m.GetTask | m.WaitTask | m.ExplainTask | m.GroupMembers | m.GetValues | m.GetWorkflow
 Lookup = TaskRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetStates | m.GetSteps | m.ListTasks | m.ReadNotes
 LOOKUPS: Final[tuple[type[m.Request], ...]] = get_args(Lookup)
 """The reads that can name an object."""
@@ -135,6 +136,10 @@ class ReadMisses:
                 return not all(self._knows_task(requester, id) for id in message.ids)
             case m.GetSteps():
                 return not self._knows_task(requester, message.id)
+            case m.GetWorkflow():  # A workflow can take several entries, so its last step does not prove the rest.
+                item = records.read_item(self._replica.txn, message.id)
+                workflow = None if item is None else records.find_creator(self._replica.txn, item)
+                return workflow is None or not workflow.is_submitted
             case m.ListTasks():
                 return any(message.filter.get(field) is not None for field in IDENTIFYING_FILTERS)
             case m.ReadNotes(wait_ms=0):  # A read that waits is woken by the write.
