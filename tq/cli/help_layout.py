@@ -31,6 +31,7 @@ TOPICS: Final = {
         "values": "Show or follow a task's stored values.",
         "complete": "Complete a promise, such as an approval.",
         "signal": "Send a signal to a task.",
+        "update": "Change a queued task's due time or priority.",
         "cancel": "Cancel queued or running tasks.",
         "retry": "Retry dead, cancelled, expired or skipped tasks.",
         "run-again": "Rerun a finished task as a new task.",

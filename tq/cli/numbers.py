@@ -7,6 +7,8 @@ from collections.abc import Callable
 
 import typer
 
+from tq import limits
+
 _SEPARATOR = re.compile(r"(?<=\d)[,_ ](?=\d{3}(?!\d))", re.ASCII)
 _DIGITS = re.compile(r"\d{1,18}", re.ASCII)
 
@@ -22,3 +24,20 @@ def make_integer_parser(low: int = 0, high: int | None = None) -> Callable[[str]
         return int(digits)
 
     return parse
+
+
+def parse_priority(text: str | None) -> int | None:
+    """Parse a number, or ``high``, ``normal`` or ``low``. Raises ``BadParameter``."""
+    from tq.client.specs import Priority
+
+    if text is None:
+        return None
+    word = text.strip().upper()
+    if word in Priority.__members__:
+        return int(Priority[word])
+    if not word.isascii() or not word.isdigit() or len(word) > 3 or int(word) > limits.PRIORITY_MAX:
+        raise typer.BadParameter(
+            f"{text!r} must be an integer from 0 to {limits.PRIORITY_MAX}, or high, normal or low",
+            param_hint="--priority",
+        )
+    return int(word)

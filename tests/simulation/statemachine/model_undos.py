@@ -47,7 +47,7 @@ class Undos:
             return
         while task.successor in self.model.tasks:
             task = self.model.tasks[task.successor]
-        if task.undos and not task.is_undone:
+        if task.undos and not task.is_undone and task.state is not State.COMPLETED:
             task.held_until = self.model.time + self.model.cluster_settings.lease_ms
             if task.undo_at is not None:
                 task.undo_at = max(task.undo_at, task.held_until)

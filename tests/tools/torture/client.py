@@ -1,4 +1,4 @@
-"""A client process that submits, resubmits, reads, cancels, retries and purges at full speed.
+"""A client process that submits, resubmits, reads, cancels, retries, updates and purges at full speed.
 
 It records each request and response, and exits when a file named ``stop`` appears in the history directory. It limits
 the number of waiting tasks, so that the drain at the end is short.
@@ -11,6 +11,7 @@ import random
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -49,6 +50,7 @@ class Submitter:
             self.list: 2,
             self.cancel: 3,
             self.retry: 3,
+            self.update: 3,
             self.purge: 1,
             self.pause: 2,
             customer.order: 10,
@@ -161,6 +163,13 @@ class Submitter:
         self._read(chosen, lambda: self._client.get(chosen))
         self._change("retry", chosen, self._client.retry)
 
+    def update(self) -> None:
+        """Move a queued task, which races with the workers' claims."""
+        key = self._pick_task(self._rng.choice(("scheduled", "pending"))) or self._rng.choice(self._recent).id
+        delay_ms, priority = self._rng.choice((0, work.DELAY_MS)), self._rng.choice((None, 0, 255))
+        request = partial(self._client.update, delay=delay_ms / 1000, priority=priority)
+        self._change("update", key, request, delay_ms=delay_ms)
+
     def purge(self) -> None:
         self._change("purge", self._rng.choice(self._recent).id, self._client.purge)
 
@@ -186,8 +195,8 @@ class Submitter:
         tasks = [task for task in listed if (task.created_at or 0) >= self._begun_s]
         return uuid.UUID(self._rng.choice(tasks).id).bytes if tasks else None
 
-    def _change(self, verb: str, id: bytes, request: Callable[[bytes], str]) -> None:
-        key = self._recorder.call(verb, ids=[id.hex()])
+    def _change(self, verb: str, id: bytes, request: Callable[[bytes], str], **fields: int) -> None:
+        key = self._recorder.call(verb, ids=[id.hex()], **fields)
         try:
             state = request(id)
         except (InvalidState, NotFound) as error:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from tq import limits
 from tq.limits import FENCE_ORDINALS
 from tq.model.task_spec import ON_SUCCESS
-from tq.sim.checkers.history_records import ACCEPTED, NO_PROGRESS, Grant, History, Report, Submit
+from tq.sim.checkers.history_records import ACCEPTED, NO_PROGRESS, Change, Grant, History, Report, Submit
 from tq.sim.checkers.tasks import TaskHistory, Violation
 
 COUNTED_OUTCOMES = ("completed", "failed", "timed_out", "deadline")
@@ -156,7 +157,7 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
 
 def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a task that was submitted with a delay was not leased to a worker before it was due.
+    """Check that a task that was submitted or updated with a delay was not leased to a worker before it was due.
 
     Tasks that may have been retried manually are not checked. Recorded times are in nanoseconds: ``start`` is when a
     request was sent, and ``end`` is when its response arrived. ``CLOCK_SLACK_MS`` allows for skew between the clients'
@@ -164,10 +165,17 @@ def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
     """
     if not task.submits or task.may_have_had("retry"):
         return
-    first = min(task.submits, key=lambda submit: submit.start)
-    due = first.start + (first.delay_ms - CLOCK_SLACK_MS) * NS_PER_MS
-    for grant in task.grants:
-        if first.delay_ms and grant.end < due:
+    request: Submit | Change
+    match [change for change in task.changes if change.verb == "update" and change.error is None]:
+        case []:
+            request, grants = min(task.submits, key=lambda submit: submit.start), task.grants
+        case [Change(index=int(index)) as update]:
+            request, grants = update, [grant for grant in task.grants if grant.fence // limits.FENCE_ORDINALS > index]
+        case _:  # It is unknown which update applies.
+            return
+    due = request.start + (request.delay_ms - CLOCK_SLACK_MS) * NS_PER_MS
+    for grant in grants:
+        if request.delay_ms and grant.end < due:
             yield Violation("early", id, f"the task was granted {(due - grant.end) // NS_PER_MS} ms before it was due")
 
 

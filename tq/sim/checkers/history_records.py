@@ -26,6 +26,7 @@ in the middle of a line, so an incomplete last line is ignored.
     {"op": 5, "by": "c1", "t": 266, "index": 36, "rows": [[id, state, fence], ...]}
     {"op": 4, "by": "c1", "t": 270, "call": "cancel" | "retry" | "purge", "ids": [id, ...]}
     {"op": 4, "by": "c1", "t": 280, "index": 38, "states": ["cancelled", ...]} | {..., "error": "INVALID_STATE"}
+    {"op": 7, "by": "c1", "t": 272, "call": "update", "ids": [id], "delay_ms": 500}
     {"op": 6, "by": "c1", "t": 275, "call": "queue", "queue": "left", "paused": true}
     {"op": 6, "by": "c1", "t": 285, "index": 39}
     {"op": 1, "by": "h1", "t": 200, "call": "run", "id": id, "fence": 33792, "attempt": 1, "crashes": 0}
@@ -227,7 +228,7 @@ class Read:
 
 @attrs.frozen
 class Change:
-    """A request to cancel, retry or purge one task.
+    """A request to cancel, retry, update or purge one task.
 
     ``end`` is None if the outcome is unknown. ``state`` is the resulting state, and ``error`` is the code of a
     rejection.
@@ -241,6 +242,7 @@ class Change:
     index: int | None = None
     state: str | None = None
     error: str | None = None
+    delay_ms: int = 0  # The delay that an update has set
 
 
 @attrs.frozen
@@ -420,11 +422,12 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
             key, fence = call["id"], call["fence"]
             report = Report(sender, response["t"], None, None, key, fence, response["outcome"], response["body"], None)
             history.reports.append(report)
-    elif operation in ("cancel", "retry", "purge"):
+    elif operation in ("cancel", "retry", "update", "purge"):
+        delay_ms = call.get("delay_ms", 0)
         error = None if response is None else response.get("error")
         states = [None] * len(call["ids"]) if response is None or "states" not in response else response["states"]
         for key, state in zip(call["ids"], states, strict=True):
-            history.changes.append(Change(operation, sender, start, end, key, index, state, error))
+            history.changes.append(Change(operation, sender, start, end, key, index, state, error, delay_ms))
     elif operation == "queue":
         history.settings.append(PauseChange(sender, start, end, index, call["queue"], call["paused"]))
     else:

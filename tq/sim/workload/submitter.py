@@ -255,7 +255,7 @@ class Submitter(Actor):
         self.request(on_reply, kind, *fields)
 
     def _change(self) -> None:
-        """Cancel or retry a recent task or group."""
+        """Cancel or retry a recent task or group, or update a task."""
         if not self._tasks:
             return
         ids = [self._pick_recent().id]
@@ -266,6 +266,8 @@ class Submitter(Actor):
         if self.workload.uses_advanced_features and self.chance(20):
             self._change_in_bulk(action, ids[0])
             return
+        if self.workload.uses_advanced_features and self.chance(30):
+            action = "update"
         history_key = self.workload.recorder.call(self.name, action, ids=[id.hex() for id in ids])
 
         def on_reply(reply: Any) -> None:
@@ -274,7 +276,7 @@ class Submitter(Actor):
                 if from_wire(reply.error).code != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
                     self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
                 return
-            state, error = reply.items[0]  # The request had one ID.
+            state, error = (reply.state, None) if isinstance(reply, m.UpdateReply) else reply.items[0]
             if error is not None:
                 self.workload.recorder.answered(history_key, index=reply.index, error=from_wire(error).code)
             else:
@@ -283,6 +285,9 @@ class Submitter(Actor):
         if action == "cancel":
             grace_ms = 100 + self.random.below(1_500)
             self.request(on_reply, m.CancelTask, ids, grace_ms)
+        elif action == "update":
+            delay_ms, priority = self.random.below(3) * 500, PRIORITIES[self.random.below(4)]
+            self.request(on_reply, m.UpdateTask, self.random.bytes(16), ids[0], delay_ms, None, priority)
         else:
             # The random bytes are the operation ID, by which the broker recognizes a resent request.
             self.request(on_reply, m.RetryTasks, self.random.bytes(16), ids)

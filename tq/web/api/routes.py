@@ -21,6 +21,7 @@ from tq.web.api import (
     steps,
     task_stream,
     tasks,
+    updates,
     values,
     workflows,
 )
@@ -30,6 +31,7 @@ API_PREFIX: Final = "/api/v1"
 
 OPERATIONS: Final = collect_operations(
     tasks,
+    updates,
     jobs,
     steps,
     task_stream,

@@ -145,6 +145,9 @@ document.addEventListener("visibilitychange", refresh);
 document.addEventListener("submit", (event) => {
   const question = event.submitter?.dataset.confirm ?? event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
+  // The offset is that of the entered date, which can be on the other side of a change of the clocks.
+  const {due, utc_offset: offset} = event.target.elements;
+  if (offset && due?.value) offset.value = -new Date(due.value).getTimezoneOffset();
 });
 
 /** A page restored from the browser's history gets new form tokens, so that a click repeats the action. */

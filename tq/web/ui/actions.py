@@ -27,7 +27,7 @@ from tq.web.api.idempotency import deduplicate_form
 from tq.web.api.named_limits import ChangedLimit
 from tq.web.api.responses import loads
 from tq.web.api.routes import OPERATIONS_BY_NAME
-from tq.web.ui import promise_form, selection
+from tq.web.ui import promise_form, selection, update_form
 from tq.web.ui.health_summary import (
     capitalize_first,
 )
@@ -149,7 +149,7 @@ async def run_action(page: PageRequest) -> Response:
     expected_count = form.pop("of", ["0"])[0]
     form_token = form.pop(FORM_TOKEN_FIELD, [""])[0]
     try:
-        arguments = operation.parse_form(form)
+        arguments = operation.parse_form(update_form.to_parameters(form) if operation.name == "update_task" else form)
         # The form's unique token makes a double click apply the action only once.
         client = deduplicate_form(page.context.client, form_token, operation.name, arguments)
         result = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
@@ -245,6 +245,8 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return _describe_resolution(form["action"][0], result)
     if operation == "run_task_again":
         return RESUBMITTED
+    if operation == "update_task":
+        return f"Task updated. It is now {result.state}."
     if operation == "run_cron":
         return "Submitted the schedule's task."
     if operation == "cancel_workflow":

@@ -57,6 +57,11 @@ class Shop:
     def task(self, queue: str) -> str:
         return self.track_id(self.admin.submit("wage", queue=queue, tags=["wage"]).id)
 
+    def unique_key(self, queue: str) -> str:
+        key = self.name()
+        self.track_id(self.admin.submit("wage", queue=queue, unique=key).id)
+        return key
+
     def finished_task(self, queue: str) -> str:
         id = self.task(queue)
         self.admin.cancel(id)
@@ -176,6 +181,8 @@ ROWS: dict[str, Arguments] = {
         {"name": "stop"},
         {"start": {"type": "wage", "queue": queue, "unique": shop.name()}},
     ),
+    "update_task": on_object(Shop.task, delay=60),
+    "update_unique_task": lambda shop, queue: ({}, {"unique": shop.unique_key(queue), "delay": 60}),
     "cancel_task": on_object(Shop.task),
     "retry_task": on_object(Shop.finished_task),
     "resolve_task": lambda shop, queue: ({"id": shop.task(queue)}, {"action": "skip"}),

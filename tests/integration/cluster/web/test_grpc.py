@@ -365,3 +365,9 @@ def test_task_lists_the_tasks_that_await_it(proto: Any, stub: Stub, broker: Brok
         parent = client.submit("parent", queue=queue).id
         child = client.submit_spec(TaskSpec("child", b"", queue, kept_for=parent)).id
     assert stub.GetTask(proto.GetTaskRequest(id=child)).awaited_by == [parent]
+
+
+def test_update_distinguishes_zero_from_an_omitted_field(proto: Any, stub: Stub, queue: str) -> None:
+    id = stub.SubmitTask(proto.Task(type="t", queue=queue, unique={"key": queue}, delay=3_600)).id
+    assert stub.UpdateUniqueTask(proto.UpdateUniqueTaskRequest(unique=queue, priority=0)).state == "scheduled"
+    assert stub.UpdateTask(proto.UpdateTaskRequest(id=id, delay=0)).state == "pending"

@@ -1,0 +1,194 @@
+"""Changing a queued task's due time and priority."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from datetime import datetime, timedelta
+
+import pytest
+
+import tq
+from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Retry, Unique, group
+from tq.contrib.outbox import outbox
+from tq.testing import inline, memory_broker
+
+HOUR = 3_600
+app = App(edition=2027)
+runs = []
+
+
+@app.task
+def note(name: str = "a") -> str:
+    runs.append(name)
+    return name
+
+
+@app.task(retry=Retry(max_attempts=3, backoff_base=HOUR, jitter=0))
+def fail_once() -> int:
+    if tq.current().attempt == 1:
+        raise ConnectionError
+    return tq.current().attempt
+
+
+@app.task
+async def work() -> None:
+    await asyncio.sleep(60)
+
+
+@app.task
+def nap() -> None:
+    tq.sleep(HOUR)
+
+
+@pytest.fixture
+def broker():
+    runs.clear()
+    with memory_broker() as broker:
+        broker.use(app)
+        yield broker
+
+
+@pytest.mark.parametrize("delay", [None, 10, HOUR], ids=["pending", "later", "earlier"])
+@pytest.mark.parametrize(
+    "update",
+    [
+        lambda handle, now: handle.update(delay=60),
+        lambda handle, now: handle.update(not_before=now + timedelta(seconds=60), priority=0),
+        lambda handle, now: asyncio.run(handle.aupdate(delay=timedelta(minutes=1))),
+        lambda handle, now: app.client.update(Unique("key"), delay=60),
+    ],
+    ids=["delay", "not_before", "async", "key"],
+)
+def test_task_runs_once_at_its_new_time(broker, delay, update):
+    assert update(note.options(delay=delay, unique="key").submit(), broker.now) == "scheduled"
+    broker.worker(app)
+    broker.advance(59)
+    assert runs == []
+    broker.advance(2)
+    assert runs == ["a"]
+    broker.run_until_done()
+    assert runs == ["a"]
+
+
+@pytest.mark.parametrize("options", [{}, {"concurrency_key": "k"}, {"fair_key": "k"}], ids=str)
+def test_only_a_new_priority_changes_a_pending_tasks_place(broker, options):
+    a, _b, c, d = (note.options(**options).submit(name) for name in "abcd")
+    assert [a.update(delay=0), d.update(priority=200), c.update(priority=200)] == ["pending"] * 3
+    broker.worker(app, concurrency=1)
+    broker.run_until_done()
+    assert runs == list("dcab")
+
+
+def test_backoff_moves_and_keeps_the_attempts_and_the_order_key(broker):
+    handle = fail_once.options(order_key="k").submit()
+    note.options(order_key="k").submit()
+    broker.worker(app)
+    broker.advance(1)
+    handle.update(delay=10)
+    broker.advance(9)
+    assert runs == []
+    assert handle.result(timeout=2) == 2
+
+
+def test_postponed_tasks_keep_the_concurrency_of_their_idle_key(broker):
+    handles = [work.options(concurrency_key="k", concurrency=2).submit() for _ in range(3)]
+    for handle in handles:
+        handle.update(delay=48 * HOUR)
+    broker.advance(48 * HOUR)
+    broker.worker(app)
+    broker.advance(5)
+    assert sorted(handle.status().state for handle in handles) == ["pending", "running", "running"]
+
+
+def test_original_submission_remains_a_duplicate(broker):
+    task = note.options(delay=HOUR, idempotency_key="k")
+    handle = task.submit()
+    handle.update(delay=60, priority=7)
+    assert task.submit().id == handle.id
+    assert handle.status().priority == 7
+
+
+def started(task, *, then_kill=False):
+    def prepare(broker):
+        handle, worker = task.submit(), broker.worker(app)
+        broker.advance(10)
+        if then_kill:
+            worker.kill()
+            broker.advance(60)
+        return handle
+
+    return prepare
+
+
+REJECTED = {
+    "running": started(work),
+    "completed": started(note),
+    "sleeping": started(nap),
+    "crashed": started(work, then_kill=True),
+    "order key": lambda broker: note.options(order_key="k").submit(),
+    "expiry": lambda broker: note.options(expires_in=60).submit(),
+    "deadline": lambda broker: note.options(deadline=60).submit(),
+    "waiting step": lambda broker: note.task().then(note).submit().steps[1],
+    "workflow": lambda broker: note.task().then(note).submit(),
+    "saved workflow": lambda broker: app.workflow(note.task().then(note).submit().id),
+    "group": lambda broker: group([note.task()]).submit(),
+    "group by ID": lambda broker: app.handle(group([note.task()]).submit().id),
+}
+
+
+@pytest.mark.parametrize("prepare", REJECTED.values(), ids=REJECTED)
+def test_rejected_update_changes_nothing(broker, prepare):
+    def describe_all():
+        return [(task.state, task.due_at, task.priority) for task in broker.client.list().tasks]
+
+    handle = prepare(broker)
+    before = describe_all()
+    with pytest.raises(InvalidState):
+        handle.update(delay=60, priority=1)
+    assert describe_all() == before
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{}, {"delay": -1}, {"delay": 0, "not_before": 0}, {"priority": 256}, {"not_before": datetime(2030, 1, 1)}],
+    ids=str,
+)
+def test_invalid_arguments_are_rejected(broker, arguments):
+    with pytest.raises(InvalidRequest):
+        note.submit().update(**arguments)
+
+
+def test_key_needs_exactly_one_holder(broker):
+    first = note.options(unique="k").submit()
+    first.cancel()
+    with pytest.raises(NotFound):
+        app.client.update(Unique("k"), delay=0)
+    note.options(unique="k").submit()
+    broker.client.retry(first.id)
+    with pytest.raises(Conflict):
+        app.client.update(Unique("k"), delay=0)
+
+
+def test_update_bypasses_an_outbox_with_a_warning(broker, caplog):
+    handle = note.submit()
+    with closing(sqlite3.connect(":memory:")) as database, outbox(database):
+        assert handle.update(delay=60) == "scheduled"
+    assert [record.args for record in caplog.records if record.name == "tq.client.outbox"] == [("update",)]
+
+
+@pytest.mark.parametrize("by_key", [False, True])
+def test_inline_advances_to_the_new_time(by_key):
+    with inline(app):
+        handle = note.options(unique="k", delay=timedelta(days=3_000)).submit()
+        app.client.update(Unique("k") if by_key else handle.id, delay=HOUR)
+        assert handle.status().state == "completed"
+
+
+def test_inline_advances_past_the_delay_of_a_workflows_retry():
+    with inline(app) as broker:
+        broker.client.pause("default")
+        handle = note.task().then(note).submit()
+        handle.cancel()
+        broker.client.resume("default")
+        broker.client.retry_workflow(handle.id, delay=30)
+        assert handle.status().state == "completed"

@@ -1,0 +1,63 @@
+"""``tq update``: change a queued task's due time or priority."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.console import print_message
+from tq.cli.numbers import parse_priority
+from tq.cli.options import filters
+from tq.cli.output import render
+
+
+def register(app: typer.Typer) -> None:
+    app.command("update")(update)
+
+
+@reports_errors
+def update(
+    context: typer.Context,
+    task: Annotated[str, typer.Argument(metavar="TASK", help="ID of the task, or its unique key with --unique.")],
+    unique: Annotated[bool, typer.Option("--unique", help="Treat TASK as a unique key instead of an ID.")] = False,
+    delay: Annotated[
+        str | None, typer.Option("--delay", metavar="DURATION", help="New delay from now. Use 0 to run the task now.")
+    ] = None,
+    not_before: Annotated[
+        str | None, typer.Option("--not-before", metavar="TIME", help="New earliest start time.")
+    ] = None,
+    priority: Annotated[
+        str | None, typer.Option("--priority", metavar="N|high|normal|low", help="New priority, from 0 to 255.")
+    ] = None,
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
+    """Change a queued task's due time or priority.
+
+    The task must be scheduled or pending. Its expiry and its deadline do not move.
+
+    Example: tq update 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --delay 0 --priority high
+
+    Example: tq update --unique reminder-17 --delay 2h
+    """
+    from tq.client.task_records import Unique  # `tq --help` must not load the client.
+
+    if delay is None and not_before is None and priority is None:
+        raise typer.BadParameter("there is nothing to update. Pass --delay, --not-before or --priority")
+    if delay is not None and not_before is not None:
+        raise typer.BadParameter("--delay and --not-before cannot be combined")
+    now = get_env(context).now()
+    delay_s, start = times.parse_duration("--delay", delay), times.parse_future_time("--not-before", not_before, now)
+    new_priority = parse_priority(priority)
+    with connect(context, common) as client:
+        if not unique:
+            task = filters.resolve_id(client, task)
+        state = client.update(Unique(task) if unique else task, delay=delay_s, not_before=start, priority=new_priority)
+    if start is not None and start < now:
+        print_message("--not-before is in the past, so the task can start immediately")
+    if common.output is Format.TABLE:
+        render.print_styled(get_env(context), f"the task is now {state}")
+    else:
+        render.print_document({"unique" if unique else "id": task, "state": state}, common.output)

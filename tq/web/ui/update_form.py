@@ -1,0 +1,27 @@
+"""The form that changes a queued task's due time or priority."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta, timezone
+
+from tq.errors import InvalidRequest
+
+
+def to_parameters(form: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Convert the form's fields to the parameters of ``update_task``. An empty field changes nothing.
+
+    ``due`` is a local time. The page's script adds its ``utc_offset`` in minutes, and without the script it is UTC.
+    """
+    parameters = {name: texts for name, texts in form.items() if any(texts)}
+    offset, due = parameters.pop("utc_offset", ["0"])[0], parameters.pop("due", [""])[0]
+    if due:
+        try:
+            moment = datetime.fromisoformat(due)
+            zone = moment.tzinfo or timezone(timedelta(minutes=int(offset)))
+            parameters["not_before"] = [f"{moment.replace(tzinfo=zone).timestamp():.3f}"]
+        except (ValueError, OverflowError) as error:
+            raise InvalidRequest.of("due", due, "must be a date and time, such as 2030-01-31T09:00") from error
+    if parameters.keys() == {"id"}:
+        raise InvalidRequest("the task was not changed, because both fields are empty. Enter a due time or a priority")
+    return parameters
