@@ -10,6 +10,8 @@ INSTALLED_TQ := $(VENV)/.installed-tq
 INSTALLED_SDKS := $(VENV)/.installed-sdks
 INSTALLED_LIBRARIES := $(VENV)/.installed-libraries
 INSTALLED_TYPESCRIPT := $(VENV)/typescript/.installed
+MERMAID_VERSION := 13.0.0
+MERMAID := $(DOCS)/mermaid-$(MERMAID_VERSION).tgz
 CONSTRAINTS := deploy/constraints.txt
 # UV=path installs packages with uv, which is several times faster than pip but does not read its configuration.
 install_in = $(if $(UV),$(UV) pip install --python $(1),$(1)/bin/python -m pip install --disable-pip-version-check) --quiet
@@ -81,8 +83,8 @@ format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
 	$(BIN)/python -m ruff check --fix .
 	$(BIN)/python -m ruff format .
 
-docs: $(DOCS)/.installed  ## build the documentation site in build/docs/site; fails on broken links
-	$(DOCS)/bin/python docs/site/build.py
+docs: $(DOCS)/.installed $(MERMAID)  ## build the documentation site in build/docs/site; fails on broken links; needs npm
+	$(DOCS)/bin/python docs/site/build.py $(MERMAID)
 	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
 
 clean:  ## remove the virtual environment, build output and tool caches
@@ -238,3 +240,6 @@ $(DOCS)/.installed: docs/site/requirements.txt
 	@test -x $(DOCS)/bin/python || $(call create_environment,$(DOCS))
 	$(call install_in,$(DOCS)) --requirement $<
 	@touch $@
+
+$(MERMAID): | $(DOCS)/.installed
+	npm pack --silent --pack-destination $(@D) mermaid@$(MERMAID_VERSION)

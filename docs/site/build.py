@@ -6,10 +6,12 @@ its configuration file, so this script copies the pages and the files that they 
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,7 +50,20 @@ def write_llms_index(site: Path) -> None:
     (site / "llms.txt").write_text("\n".join(lines) + "\n", "utf-8")
 
 
-def main() -> int:
+def add_diagram_renderer(site: Path, package: Path) -> None:
+    """Add Mermaid from its npm package to the pages with a diagram. The theme would load it from another host."""
+    script = site / "assets" / "mermaid.min.js"
+    with tarfile.open(package) as archive:
+        source = archive.extractfile("package/dist/mermaid.min.js")
+        assert source is not None
+        script.write_bytes(source.read())
+    for page in site.rglob("*.html"):
+        if 'class="mermaid"' in (html := page.read_text("utf-8")):
+            tag = f'<script src="{Path(os.path.relpath(script, page.parent)).as_posix()}"></script>'
+            page.write_text(html.replace("</head>", f"{tag}</head>", 1), "utf-8")
+
+
+def main(mermaid_package: Path) -> int:
     if BUILD.exists():
         shutil.rmtree(BUILD)
     for source in site_files():
@@ -56,14 +71,16 @@ def main() -> int:
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, copy)
     expand_api_entries()
+    shutil.copy(Path(__file__).with_name("site.css"), BUILD / "pages")
     config = shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
     # In strict mode, a link to a missing page or anchor fails the build.
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--config-file", config]
     status = subprocess.run(command, cwd=BUILD, check=False).returncode
     if status == 0:
         write_llms_index(BUILD / "site")
+        add_diagram_renderer(BUILD / "site", mermaid_package)
     return status
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(Path(sys.argv[1])))

@@ -30,7 +30,8 @@ def test_release_pages_match_the_version_and_formats() -> None:
     for page in pages:
         assert page.read_text("utf-8").startswith(f"# {page.stem} - ")
     rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (RELEASES / "compatibility.md").read_text("utf-8"), re.MULTILINE)
-    assert [release for release, _formats in rows] == [page.stem for page in pages]
+    earlier = re.findall(r"^## (\S+) - ", (RELEASES / "earlier.md").read_text("utf-8"), re.MULTILINE)
+    assert [release for release, _formats in rows] == [page.stem for page in pages] + earlier
     release, formats = rows[0]
     assert release == version
     assert [*map(int, formats.split("|"))] == [FORMAT, STORE_FORMAT, backup_file.FORMAT, PROTOCOL_VERSION]
