@@ -17,6 +17,7 @@ from tests.tools.release.pythons import ROOT, supported_pythons
 UNIX_ONLY = [
     "tq/bench/*",
     "tq/broker/doctor.py",
+    "tq/broker/embedded/*",
     "tq/broker/process_signals.py",
     "tq/broker/run.py",
     "tq/broker/server/*",
@@ -25,7 +26,9 @@ UNIX_ONLY = [
     "tq/contrib/celery_transport/task_runner.py",
     "tq/contrib/celery_transport/time_limits.py",
     "tq/devserver/*",
+    "tq/net/embedded/*",
     "tq/system/disk.py",
+    "tq/worker/embedded/sigterm.py",
     "tq/worker/executors/child.py",
     "tq/worker/executors/forked_process.py",
     "tq/worker/executors/processes.py",

@@ -80,6 +80,7 @@ class BrokerProcess:
         # Returns the source revision of this build of tq, which a background thread determines.
         self.revision = revision.begin()
         self.systemd = SystemdNotifier()
+        self.broker: Broker | None = None  # Set while this node serves as a member.
         self.stopping = trio.Event()
         self.successor: bytes | None = None  # This node's next incarnation, once its corrupt directory is replaced.
         self._replaced = trio.Event()
@@ -273,6 +274,7 @@ class BrokerProcess:
             # Exclude the objects created so far from garbage collection, which shortens its pauses.
             freeze_garbage()
             self._log_start(broker)
+            self.broker = broker
             stack.callback(self._detach_broker)
             self.endpoints.routes.update(broker_routes(broker))
             self.endpoints.visible_queues = lambda key: visible_queues(broker.authenticator.authenticate_http(key))
@@ -344,6 +346,7 @@ class BrokerProcess:
 
         The health endpoints respond as they did during startup: the process is alive, but not ready.
         """
+        self.broker = None
         self.systemd.unwatch()
         self.endpoints.routes.clear()
         self.endpoints.routes.update(bootstrap_routes(self.identity))

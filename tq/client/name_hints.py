@@ -71,6 +71,7 @@ RETRY_HINTS: Final = {
 
 APP_HINTS: Final = {
     "autodiscover_tasks": '`App(include=["shop.tasks", ...])` with the full name of each module',
+    "run_worker": "`with app.embedded(DIRECTORY):` to run tasks in this process",
 }
 
 TASK_HINTS: Final = {

@@ -5,11 +5,16 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from tq.protocol.addresses import is_embedded
 from tq.util.app_loading import LOADING_MODULE
 from tq.util.submission_log import get_submission_logger, warn_from_io_loop
 
 LOGGER: Final = "tq.client.waiting"
 UNREACHABLE_AFTER_MS: Final = 2_000
+UNREACHABLE_ADVICE: Final = (
+    " Check the address, and that the brokers are running. For development, start one with `tq dev`. To use an "
+    "embedded queue, make this call inside `with app.embedded(DIRECTORY):`."
+)
 SLOW_WAIT_MS: Final = 3_000
 EXPLAIN_TIMEOUT_MS: Final = 1_000
 INTERVAL_MS: Final = 10_000
@@ -34,12 +39,8 @@ class Notices:
     def on_unreachable(self, reason: str, waited_ms: int) -> None:
         if waited_ms >= UNREACHABLE_AFTER_MS and not self._is_outage_reported:
             self._is_outage_reported = True
-            warn_from_io_loop(
-                self._log,
-                "tq is still trying to reach a broker (%s). Check the address, and that the brokers are running. For "
-                "development, start one with `tq dev`.",
-                reason,
-            )
+            advice = "" if is_embedded(reason) else UNREACHABLE_ADVICE  # The reason starts with the address.
+            warn_from_io_loop(self._log, "tq is still trying to reach a broker (%s).%s", reason, advice)
 
     def on_wait(self) -> None:
         """Warn once if a module waits for a task while it is being loaded."""

@@ -15,6 +15,7 @@ from tq.portability.files import (
     is_needlessly_exposed,
     is_world_accessible,
     lock_exclusively,
+    lock_file,
     open_private_file,
     prepare_to_rename_or_remove,
     raise_open_file_limit,
@@ -57,6 +58,7 @@ from tq.portability.sockets import (
     remove_socket_file,
     request_socket_buffers,
     send_without_delay,
+    shorten_socket_path,
     socket_error,
 )
 
@@ -92,6 +94,7 @@ __all__ = [
     "leave_terminal",
     "list_thread_children",
     "lock_exclusively",
+    "lock_file",
     "new_poll",
     "open_private_file",
     "prepare_to_rename_or_remove",
@@ -107,6 +110,7 @@ __all__ = [
     "secret_as_path",
     "send_without_delay",
     "set_mode",
+    "shorten_socket_path",
     "socket_error",
     "sync_data",
     "sync_directory",

@@ -19,8 +19,13 @@ if sys.platform != "win32":
 
 def lock_exclusively(descriptor: int) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if it is already locked. This needs Unix."""
+    lock_file(descriptor)
+
+
+def lock_file(descriptor: int, *, is_shared: bool = False, should_wait: bool = False) -> None:
+    """Lock a file like ``lock_exclusively``, but optionally share the lock or wait for it."""
     if sys.platform != "win32":
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | (0 if should_wait else fcntl.LOCK_NB))
     else:
         require_unix("locking a file")
 

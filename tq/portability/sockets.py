@@ -10,7 +10,7 @@ import stat
 import struct
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final, Protocol
 
 from tq.portability.platforms import IS_LINUX
@@ -19,6 +19,7 @@ AF_UNIX: Final[int | None] = getattr(socket, "AF_UNIX", None)
 """The address family of Unix sockets, or None on Windows."""
 NO_NETWORK_ERRNOS: Final[tuple[int, ...]] = (vars(errno)["ENONET"],) if IS_LINUX else ()
 """The error "machine is not on the network", which only Linux has."""
+SOCKET_PATH_BYTES_MAX: Final = 100
 WSAEWOULDBLOCK: Final = 10035
 CONNECT_PENDING_ERRNOS: Final = (errno.EINPROGRESS, WSAEWOULDBLOCK)
 """The results of ``connect_ex`` on Unix and on Windows while a non-blocking socket is still connecting."""
@@ -149,3 +150,21 @@ def is_peer_same_user(get_socket_option: Callable[[int, int, int], bytes]) -> bo
         return bool(uid == os.getuid())
     else:
         return True  # Other users cannot enter the socket's directory.
+
+
+def shorten_socket_path(path: str, cleanup: ExitStack) -> str:
+    """Return a path to a Unix socket that is short enough for ``connect``, and is valid until ``cleanup`` closes."""
+    if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
+        return path
+    directory, name = os.path.split(path)
+    if os.path.isdir("/proc/self/fd"):
+        descriptor = os.open(directory, os.O_RDONLY)
+        cleanup.callback(os.close, descriptor)
+        return f"/proc/self/fd/{descriptor}/{name}"
+    import shutil
+    import tempfile
+
+    private = tempfile.mkdtemp(prefix="tq-")
+    cleanup.callback(shutil.rmtree, private, ignore_errors=True)
+    os.symlink(path, link := os.path.join(private, name))
+    return link

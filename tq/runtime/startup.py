@@ -11,6 +11,7 @@ from tq.runtime import (
     asyncio_timers,
     coroutine_stacks,
     discarded_result,
+    exit_hooks,
     frames,
     lock_waits,
     log_formats,
@@ -47,6 +48,7 @@ CAPABILITIES: Final = (
     asyncio_timers.TIMEOUT_TARGETS,
     running_task.TRIO_TASK,
     running_task.ASYNCIO_TASK,
+    exit_hooks.EARLY_EXIT_HOOKS,
 )
 """Every capability, after those that its probe uses."""
 

@@ -204,5 +204,5 @@ def _make_with_parents(real_path: str) -> None:
         missing.append(ancestor)
         ancestor = os.path.dirname(ancestor)
     for path in reversed(missing):
-        os.mkdir(path, 0o700)
+        os.makedirs(path, 0o700, exist_ok=True)  # Several processes may create an embedded queue concurrently.
         portability.sync_directory(os.path.dirname(path))

@@ -10,6 +10,10 @@ IS_RELOADING_VARIABLE: Final = "TQ_WORKER_IS_RELOADING"
 """The environment variable that is set in a reloading worker and in its child processes."""
 IS_DEV_VARIABLE: Final = "TQ_WORKER_IS_DEV"
 """The environment variable that is set in the worker that ``tq dev`` starts."""
+EMBEDDED_UNDER_DEV: Final = (
+    "`tq dev` starts its own broker, so it would not run the tasks in {address}. Start the application itself, or run "
+    "`tq worker MODULE --reload`."
+)
 
 
 def is_module_missing(name: str, error: ModuleNotFoundError) -> bool:

@@ -27,7 +27,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tq.client.async_client import AsyncClient
-from tq.errors import ConfigError
+from tq.errors import ConfigError, Unauthenticated
 from tq.net.options import Key, Pins
 from tq.protocol.messages import FORWARDED_FOR
 from tq.system import Clock, RealClock
@@ -71,6 +71,7 @@ class Settings:
         cluster: The start of the cluster ID, if it is known.
         origins: Other sites whose scripts may call the API.
         proxies: The addresses and networks of trusted proxies, in addition to this machine.
+        admin_key_path: The key file of an embedded queue. Its broker trusts this process, so callers need a key.
     """
 
     brokers: str | None = None
@@ -88,6 +89,7 @@ class Settings:
     cluster: str | None = None
     origins: Sequence[str] = ()
     proxies: Sequence[str] = ()
+    admin_key_path: str | None = None
 
 
 def create_client_factory(settings: Settings) -> ClientFactory:
@@ -100,6 +102,11 @@ def create_client_factory(settings: Settings) -> ClientFactory:
     pins: Pins = {}
 
     def create_client(key: str | None, address: str) -> AsyncClient:
+        if key is None and settings.admin_key_path is not None:
+            raise Unauthenticated(
+                "an embedded queue requires an API key, such as the one in its directory's file "
+                f"{os.path.basename(settings.admin_key_path)}. Send the header `Authorization: Bearer tq_...`"
+            )
         return AsyncClient(
             settings.brokers,
             api_key=settings.visitor_key if key is None else key,

@@ -96,6 +96,15 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory], app: ob
     return ResourcePlan(**{location: tuple(names) for location, names in locations.items()})
 
 
+def plan_child_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> tuple[str, ...]:
+    """Return the resources of a child process. Other handlers may request objects that only their host provides."""
+    own = Handlers()
+    for handler in handlers:
+        if handler.executor == "process":
+            own.add(handler)
+    return plan_resources(own, factories).child
+
+
 def _choose_locations(
     name: str, factory: Factory, requesters: list[Handler], default_executors: set[str]
 ) -> Iterable[Location]:

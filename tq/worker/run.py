@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import gc
 import os
-import platform
 import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import trio
@@ -20,12 +19,15 @@ from tq.errors import ConfigError
 from tq.model.manifest import manifest_of
 from tq.net.options import ConnectionOptions
 from tq.observability import log_setup
+from tq.protocol.addresses import is_embedded
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
-from tq.util.app_loading import IS_RELOADING_VARIABLE
+from tq.util.app_loading import EMBEDDED_UNDER_DEV, IS_DEV_VARIABLE, IS_RELOADING_VARIABLE
 from tq.worker.app_environment import choose_default_brokers, warn_if_metrics_were_set
+from tq.worker.base import CLOSE_TIMEOUT_S
 from tq.worker.connection_overrides import ConnectionOverrides
+from tq.worker.description import default_queues, describe_process, generate_name
 from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
@@ -39,15 +41,13 @@ from tq.worker.outbox_relay import OutboxRelay, RelayFactory
 from tq.worker.process_state.fatal_signals import print_stack_on_crash
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.image_volume import warn_about_code_in_volume
-from tq.worker.process_state.usage import child_pids, versions
+from tq.worker.process_state.usage import child_pids
 from tq.worker.session.burst import Burst
 from tq.worker.settings import WorkerSettings
-from tq.worker.worker import CLOSE_TIMEOUT_S, STOP_TIMEOUT_S, Worker
+from tq.worker.worker import STOP_TIMEOUT_S, Worker
 
 if TYPE_CHECKING:
     from tq.worker.metrics.server import MetricsServer
-
-QUEUE_DEFAULT: Final = "default"
 
 
 @attrs.frozen
@@ -179,11 +179,6 @@ def _arm_exit_timer(code: int) -> None:
     ExitTimer(STOP_TIMEOUT_S if leaked else CLOSE_TIMEOUT_S).arm(code)
 
 
-def default_queues(app: object | None) -> list[str]:
-    """Return the queues that the app's tasks declare. Bare ``Handlers`` declare none, so they get the default queue."""
-    return list(getattr(app, "queues", ())) or [QUEUE_DEFAULT]
-
-
 def run_once(
     options: WorkerOptions,
     process: WorkerProcess,
@@ -202,6 +197,8 @@ def run_once(
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
     if not options.has_explicit_brokers and not getattr(loaded.app, "brokers", None):
         options = attrs.evolve(options, brokers=choose_default_brokers(options.brokers, environ, os.environ))
+    if os.environ.get(IS_DEV_VARIABLE) and is_embedded(address := getattr(loaded.app, "brokers", None)):
+        raise ConfigError(EMBEDDED_UNDER_DEV.format(address=address))
     if metrics is None:
         warn_if_metrics_were_set(environ, os.environ)
     advice = getattr(loaded.app, "_edition_advice", None)
@@ -217,11 +214,7 @@ def run_once(
         concurrency=options.concurrency,
         drain_ms=round(options.drain_seconds * 1000),
         info={
-            "host": platform.node()[:200],
-            "pid": os.getpid(),
-            **versions(),
-            "python": platform.python_version(),
-            "slots": options.concurrency,
+            **describe_process(options.concurrency),
             "module": options.module[:200],
             **({} if metrics is None else {"metrics": metrics.address}),
         },
@@ -315,9 +308,3 @@ def _freeze_garbage() -> None:
     """
     gc.collect()
     gc.freeze()
-
-
-def generate_name(random_hex: str) -> str:
-    """Return a worker name of the form ``host-pid-random``."""
-    suffix = f"-{os.getpid()}-{random_hex}"
-    return platform.node()[: limits.NAME_CHARS_MAX - len(suffix)] + suffix

@@ -115,7 +115,7 @@ def test_prefetched_task_does_not_inherit_variables(first):
     with FakeBroker(inside) as broker, pytest.MonkeyPatch.context() as patch:
         patch.setattr("tq.worker.attempts.prefetch.HOLD_MS_MAX", 60_000)
         patch.setattr("tq.worker.attempts.tracker.HOLD_MS_MAX", 60_000)
-        patch.setattr("tq.worker.worker.PREFETCH_STUCK_MS", 60_000)
+        patch.setattr("tq.worker.base.PREFETCH_STUCK_MS", 60_000)
         Worker(broker, handlers, slots=1).run(lambda: (finished.wait(60), stop()))
     assert results == [b"none"] * len(types)
 

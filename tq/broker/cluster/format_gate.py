@@ -100,6 +100,10 @@ class FormatGate:
             self._upgraded_since_ms.pop(peer, None)
             self.is_new_cluster = False
 
+    def set_upgrade_age(self, age_ms: int) -> None:
+        """Count the downgrade window from ``age_ms`` ago, because no older version has run on this node since."""
+        self._started_ms = self._clock.monotonic_ms() - age_ms
+
     def has_been_upgraded_for(self, duration_ms: int) -> bool:
         """Return whether this node has known for ``duration_ms`` that every member can read the newest format.
 

@@ -133,8 +133,13 @@ def run(
     portability.require_unix("`tq dev`")
     from tq.config import expand_home
     from tq.devserver.run import DevOptions, Hooks, control_node, main
+    from tq.errors import ConfigError
     from tq.observability import log_setup
+    from tq.protocol.addresses import is_embedded
+    from tq.util.app_loading import EMBEDDED_UNDER_DEV
 
+    if is_embedded(address := os.environ.get("TQ_BROKERS")):
+        raise ConfigError(EMBEDDED_UNDER_DEV.format(address=address))
     if kill is not None or start is not None:
         if kill is not None and start is not None:
             raise typer.BadParameter("--kill and --start cannot be combined")

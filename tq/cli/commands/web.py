@@ -153,6 +153,7 @@ def web(
         cluster=cluster,
         origins=split_commas(http.origins),
         proxies=split_commas(http.proxies),
+        admin_key_path=_open_embedded_queue(brokers, has_visitor_key=access.get("api_key") is not None),
     )
     if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]
@@ -161,7 +162,29 @@ def web(
         print_message(f"http{'s' if cert_file else ''}://{listen}")
     else:
         listeners = []
+    if settings.admin_key_path is not None:
+        print_message(f"Sign in with the API key in {settings.admin_key_path}")
     raise typer.Exit(main(settings, listeners))
+
+
+def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str | None:
+    """Start an embedded queue's broker, and return the path of its admin key. Return None for other addresses."""
+    from tq.client.base import brokers_default
+    from tq.net.embedded.directory import check_queue
+    from tq.net.embedded.shared_broker import block_on, get_broker
+    from tq.protocol.addresses import is_embedded, parse
+    from tq.system.queue_directory import ADMIN_KEY
+
+    if not is_embedded(address := parse(brokers or brokers_default())[0][0]):
+        return None
+    if has_visitor_key:
+        raise ConfigError(
+            "--api-key-file would open this embedded queue to every user of the machine. Omit it, and sign in instead"
+        )
+    check_queue(address)
+    broker = get_broker(address)
+    block_on(broker.wait_until_ready())
+    return broker.directory.path(ADMIN_KEY)
 
 
 def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:

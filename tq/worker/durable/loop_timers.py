@@ -27,8 +27,9 @@ _handler_nurseries: Final[WeakSet[Any]] = WeakSet()
 
 def track_timeouts(loop: Any) -> None:
     """Register an asyncio loop on which handlers will run, so that their timeouts can be found."""
-    track_timers(loop)
-    _handler_loops.add(loop)
+    if loop not in _handler_loops:
+        track_timers(loop)
+        _handler_loops.add(loop)
 
 
 def track_trio_timeouts(nursery: Any) -> None:

@@ -17,6 +17,8 @@ Callers must follow three rules:
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from tq.runtime.commits import is_committing
@@ -39,6 +41,21 @@ _CLOCK: Final = RealClock()
 
 class _State:
     count = 0
+    is_forbidden = False
+
+
+def can_interrupt() -> bool:
+    return not _State.is_forbidden and INJECTION.is_available()
+
+
+@contextmanager
+def forbid_interrupts() -> Iterator[None]:
+    """Make ``interrupt`` do nothing during the block, because this process cannot restart to repair its damage."""
+    _State.is_forbidden = True
+    try:
+        yield
+    finally:
+        _State.is_forbidden = False
 
 
 def interrupt(thread_id: int) -> None:
@@ -46,7 +63,7 @@ def interrupt(thread_id: int) -> None:
 
     This blocks for up to a second if the thread ``is_committing``.
     """
-    if not INJECTION.is_available():
+    if not can_interrupt():
         return
     _State.count += 1
     try:

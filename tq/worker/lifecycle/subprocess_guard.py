@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -44,6 +44,21 @@ class SubprocessGuard:
         os.environ[sweeper.MARK_VARIABLE] = str(pid)
         forks.close_on_fork(self.pipe)
         self._send_scope()
+
+    @contextmanager
+    def covering_only_children(self, held_descriptors: list[int]) -> Iterator[None]:
+        """Cover the child processes' groups during the block, but not the group of an embedded worker's host.
+
+        The sweeper keeps ``held_descriptors`` open until it has finished.
+        """
+        self._scope, self.pipe = sweeper.Scope(os.getpid(), NO_GROUP, [], []), _start_sweeper(held_descriptors)
+        forks.close_on_fork(self.pipe)
+        try:
+            yield
+        finally:
+            self._scope = None
+            self._send_scope()
+            self.pipe.close()
 
     def add_group(self, leader_pid: int) -> None:
         if self._scope is not None:
@@ -161,13 +176,22 @@ def _is_pool_helper(pid: int, parent_pids: list[int]) -> bool:
     return process.ppid() in parent_pids and any(code in " ".join(process.cmdline()) for code in POOL_HELPERS)
 
 
-def _start_sweeper() -> Descriptor:
+def _start_sweeper(held_descriptors: Sequence[int] = ()) -> Descriptor:
     """Start the sweeper in its own process group, so that it survives a signal to the worker's. Return its pipe."""
     reader, writer = os.pipe()
     command = [sys.executable, "-I", "-S", sweeper.__file__, os.path.dirname(os.path.dirname(psutil.__file__))]
     null = subprocess.DEVNULL
     try:
-        subprocess.run(command, stdin=reader, stdout=null, stderr=null, cwd="/", process_group=0, check=True)
+        subprocess.run(
+            command,
+            stdin=reader,
+            stdout=null,
+            stderr=null,
+            cwd="/",
+            process_group=0,
+            pass_fds=held_descriptors,
+            check=True,
+        )
     except BaseException:
         os.close(writer)
         raise

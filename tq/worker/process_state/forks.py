@@ -19,6 +19,7 @@ import sys
 import threading
 import traceback
 import weakref
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from tq import portability
@@ -45,23 +46,26 @@ class Closable(Protocol):
 
 class _State:
     has_hooks = False
+    is_host_fork: Callable[[], bool] | None = None
     is_forked = False
     closables: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
     signal_masks: Final[dict[int, Any]] = {}  # Saved during a fork, by thread ID.
     loops: Final[dict[int, Any]] = {}  # The asyncio loops, by thread ID.
 
 
-def install_fork_hooks() -> None:
+def install_fork_hooks(is_host_fork: Callable[[], bool] | None = None) -> None:
     """Register hooks that detach any process that a handler forks, so that it cannot act as the worker.
 
     Only the worker and the child processes that run its handlers call this. Such a child may itself have been forked,
     so the mark of a detached process is cleared. Programs that only use the client get no hooks.
+
+    With an embedded worker, ``is_host_fork`` recognizes the application's own forks, which only lose its connections.
     """
     if not _State.has_hooks:
         os.register_at_fork(
             before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_after_fork_in_child
         )
-    _State.has_hooks = True
+    _State.has_hooks, _State.is_host_fork = True, is_host_fork
     _State.is_forked = False
 
 
@@ -119,9 +123,12 @@ def _after_fork_in_child() -> None:
     The worker's connections are closed and the default signal handlers are restored. The process is set to exit if it
     ever returns to a thread pool or an event loop that it inherited.
     """
-    _State.is_forked = True
     for closable in list(_State.closables):
         closable.close()
+    if _State.is_host_fork is not None and _State.is_host_fork():
+        _unblock_signals()
+        return
+    _State.is_forked = True
     for number in SHUTDOWN_SIGNALS:
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     _unblock_signals()

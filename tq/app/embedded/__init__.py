@@ -1,0 +1,1 @@
+"""Embedded mode: ``App.embedded`` runs a worker in the application, and keeps the queue in a directory."""

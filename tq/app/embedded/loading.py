@@ -1,0 +1,106 @@
+"""Prepares an app that is already imported for an embedded worker and its child processes."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from tq.app.import_paths import MAIN_MODULES, find_import_path, module_name
+from tq.errors import ConfigError
+from tq.runtime.frames import current_frames, module_of
+from tq.worker.handlers import LoadedApp
+
+EXCLUSIVE_OPTIONS: Final = ("unique", "order_key", "concurrency_key")
+
+log: Final = logging.getLogger("tq.embedded")
+
+
+def load_app(app: Any, resources: Mapping[str, Any]) -> tuple[LoadedApp, str]:
+    """Return what the worker runs, and the target that its child processes load. Raises ``ConfigError``."""
+    target = app._import_for_embedding()
+    factories = app.resources | {name: _provide(value) for name, value in resources.items()}
+    loaded = LoadedApp(app.handlers, app.worker_middleware, factories, app)
+    _check_resources(loaded, resources)
+    _warn_about_overlaps(loaded)
+    return loaded, target or _find_child_target(loaded)
+
+
+def _provide(value: object) -> Callable[[], Iterator[object]]:
+    def factory() -> Iterator[object]:
+        yield value  # The worker would enter some context managers if they were returned.
+
+    return factory
+
+
+def _check_resources(loaded: LoadedApp, resources: Mapping[str, Any]) -> None:
+    for name in resources.keys() - loaded.app.resources.keys():
+        requesters = [handler for handler in loaded.handlers if name in handler.resources.values()]
+        if not requesters:
+            log.warning("tq: no task requests the resource %r that `app.embedded()` received. Check its name.", name)
+        for handler in requesters:
+            if handler.executor == "process":
+                raise ConfigError(
+                    f"task {handler.type} runs in a child process, which cannot share the resource {name!r} of this "
+                    f"process. Register a factory with `@app.resource({name!r})`."
+                )
+
+
+def _warn_about_overlaps(loaded: LoadedApp) -> None:
+    for handler in loaded.handlers:
+        task = loaded.app.tasks.get(handler.type)
+        if task is None or handler.executor != "thread":
+            continue
+        has_slot = task.call_limits is not None and task.call_limits.slot_names
+        is_exclusive = has_slot or any(map(task.chosen.get, EXCLUSIVE_OPTIONS))
+        if is_exclusive and (task.chosen.get("timeout") or task.chosen.get("deadline")):
+            log.warning(
+                "tq: task %s has a time limit together with a key or a concurrency limit. An embedded worker does not "
+                "interrupt threads, so an attempt that times out can overlap the next task. Declare it with "
+                'executor="process".',
+                handler.type,
+            )
+
+
+def _find_child_target(loaded: LoadedApp) -> str:
+    """Return the app's path and the modules that child processes need, which the app's module may not import."""
+    app, handlers = loaded.app, [handler for handler in loaded.handlers if handler.executor == "process"]
+    if not handlers:
+        return ""
+    try:
+        module, name = find_import_path(app, ("", ""))
+    except TypeError:
+        raise ConfigError(
+            f'task {handlers[0].type} has executor="process", so a child process must import its app. Assign the app '
+            "to a variable at the top level of a module."
+        ) from None
+    functions = [app._definitions[each.type].function for each in handlers if each.type in app._definitions]
+    functions += [app.resources.get(resource) for each in handlers for resource in each.resources.values()]
+    modules = {getattr(inspect.unwrap(function), "__module__", None) or module for function in functions}
+    return ",".join([f"{_to_importable(module)}:{name}", *map(_to_importable, sorted(modules - {module}))])
+
+
+def _to_importable(module: str) -> str:
+    if module not in MAIN_MODULES:
+        return module
+    main = sys.modules[module]
+    if not hasattr(main, "__file__"):
+        raise ConfigError(
+            'a task with executor="process" needs a child process, which cannot import a notebook or an interactive '
+            "session. Move the app and the task to a module."
+        )
+    _check_main_guard()
+    return main.__spec__.name if main.__spec__ else module_name(module, None, main.__file__)
+
+
+def _check_main_guard() -> None:
+    """Reject a script that child processes would run again when they import it."""
+    for frame in current_frames():
+        code = frame.f_code
+        if module_of(frame) == "__main__" and code.co_name == "<module>" and "__name__" not in code.co_names:
+            raise ConfigError(
+                'child processes import this script, because a task has executor="process". Put `app.embedded()` '
+                'under `if __name__ == "__main__":`.'
+            )

@@ -1,0 +1,188 @@
+"""Starts and stops the parts of embedded mode in order: the broker, the outbox relay and the worker.
+
+The sequences are generators that yield whenever they must wait, so that blocking and asynchronous hosts share them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+from tq.app.embedded.loading import load_app
+from tq.app.embedded.options import EmbeddedOptions
+from tq.errors import ConfigError, TqError
+from tq.net.embedded.directory import check_installation, check_queue, create_queue, directory_of
+from tq.net.embedded.shared_broker import Polling, SharedBroker, get_broker
+from tq.protocol.addresses import is_embedded
+from tq.system import RealClock, RealDisk
+from tq.system.queue_directory import IDENTITY
+from tq.worker.process_state.green_threads import describe_green_patches
+
+if TYPE_CHECKING:
+    from tq.worker.embedded.worker import EmbeddedWorker
+
+REGISTRATION_S: Final = 5.0
+COUNT_TIMEOUT_S: Final = 2.0
+
+log: Final = logging.getLogger("tq.embedded")
+
+
+def select_brokers(app: Any, options: EmbeddedOptions) -> str:
+    """Point the app at its brokers, and return their address.
+
+    The address stays after the block, so that a late call reaches the same queue instead of the default port.
+    """
+    configured = None if app.brokers is app._embedded_address else app.brokers
+    address: str | None = configured or os.environ.get("TQ_BROKERS") or options.address
+    if address is None:
+        raise ConfigError('`app.embedded()` needs a directory, as in `app.embedded("queue")`, or broker addresses.')
+    if address != app.brokers:
+        app.brokers = app._embedded_address = address
+        app.close()  # An existing client has the previous address.
+    return address
+
+
+class EmbeddedRun:
+    """One use of embedded mode. Run ``stop_worker`` and ``close`` even if the start has failed."""
+
+    def __init__(self, app: Any, options: EmbeddedOptions) -> None:
+        self.worker: EmbeddedWorker | None = None
+        self._app = app
+        self.options = options
+        self._broker: SharedBroker | None = None
+        self._opened = ExitStack()
+
+    def open(self, *, uses_host_loop: bool) -> Polling:
+        """Wait for the broker, and prepare the worker."""
+        app, options = self._app, self.options
+        if options.concurrency:
+            _check_host()
+        address = select_brokers(app, options)
+        _warn_if_left_behind(options.address, address)
+        starting = self._use_broker(address)
+        next(starting, None)  # The broker starts while this process imports the worker.
+        self._opened.callback(app.close)
+        self._opened.enter_context(app)  # A handler's own `with app:` must not close the shared connection.
+        if options.concurrency:
+            self._create_worker(uses_host_loop=uses_host_loop)
+        yield from starting
+        if options.outbox or (options.concurrency and app._has_own_outbox()):
+            self._start_relay()
+
+    def start_worker(self) -> Polling:
+        if (worker := self.worker) is None:
+            return
+        from tq.worker.embedded.sigterm import SigtermChain
+        from tq.worker.embedded.worker import join_all_workers
+
+        self._opened.enter_context(SigtermChain(worker.shut_down, join_all_workers))
+        worker.start()
+        while worker.is_running and not worker.has_started:
+            yield
+        if self._broker is not None:  # The outage of a cluster must not delay its application's start.
+            yield from _wait_while(lambda: worker.is_running and worker.find_problem(), REGISTRATION_S)
+        if worker.failure is not None:
+            raise worker.failure
+
+    def stop_worker(self) -> Polling:
+        if (worker := self.worker) is None:
+            return
+        worker.shut_down()
+        yield from _wait_while(lambda: worker.is_running, worker.stop_timeout_s)
+        if worker.is_running:
+            log.error("tq: the embedded worker did not stop, because a coroutine or a resource does not finish")
+
+    def warn_about_unfinished_tasks(self) -> None:
+        if self._broker is None or self.worker is None:
+            return
+        try:
+            if self._app.client.workers(timeout=COUNT_TIMEOUT_S):
+                return
+            queues = self._app.client.queues(timeout=COUNT_TIMEOUT_S)
+        except TqError as error:
+            log.warning("tq: cannot count the unfinished tasks: %s", error.message)
+            return
+        if count := sum(queue.pending_total + queue.scheduled + queue.waiting for queue in queues):
+            log.warning(
+                "tq: %s in %s until the next run. To wait for a task, call its `result()`.",
+                "1 unfinished task stays" if count == 1 else f"{count} unfinished tasks stay",
+                self._broker.directory.root,
+            )
+
+    def close(self) -> Polling:
+        try:
+            self._opened.close()
+        finally:
+            if self._broker is not None:
+                yield from self._broker.release()
+
+    def _use_broker(self, address: str) -> Polling:
+        if not is_embedded(address):
+            return
+        create_queue(address)
+        check_queue(address)
+        self._app.pins.clear()  # The directory may have been replaced since an earlier block.
+        broker = self._broker = get_broker(address)
+        broker.hold()
+        disk = RealDisk(broker.directory.root)
+        if disk.durability_risk is not None:
+            log.warning("tq: the queue in %s %s.", disk.root, disk.durability_risk)
+        yield from broker.wait_until_ready()
+
+    def _create_worker(self, *, uses_host_loop: bool) -> None:
+        from tq.worker.embedded.host_process import adapt_host_process
+        from tq.worker.embedded.worker import EmbeddedWorker
+
+        options = self.options
+        loaded, target = load_app(self._app, options.resources)
+        if not len(loaded.handlers):
+            log.warning("tq: the app has no tasks, so no worker starts. Import them before `app.embedded()`.")
+            return
+        self._opened.enter_context(adapt_host_process())
+        self.worker = EmbeddedWorker(
+            loaded,
+            target,
+            None if self._broker is None else self._broker.directory,
+            concurrency=options.concurrency,
+            drain_s=options.drain_s,
+            uses_host_loop=uses_host_loop,
+        )
+
+    def _start_relay(self) -> None:
+        # The outbox is an integration that builds on apps, so it is loaded like a plugin.
+        open_relay, app = import_module("tq.contrib.outbox.worker_relay").open_worker_relay, self._app
+        relay = open_relay(self.options.outbox or "", app, {"brokers": app.brokers, **app.access, "pins": app.pins})
+        relay.start()
+        self._opened.callback(relay.close)
+
+
+def _check_host() -> None:
+    check_installation()
+    if describe_green_patches() is not None:
+        raise ConfigError(
+            "an embedded worker cannot run under the monkey patches of gevent or eventlet, because it needs native "
+            "threads. Use a threaded server, or pass concurrency=0 and run `tq worker` with the same queue."
+        )
+
+
+def _warn_if_left_behind(own_address: str | None, address: str) -> None:
+    if own_address is None:
+        return
+    own = directory_of(own_address)
+    if not (is_embedded(address) and directory_of(address) == own) and os.path.exists(own.path(IDENTITY)):
+        log.warning(
+            "tq: other brokers are configured, so any tasks in %s will not run. Move them to a new cluster with "
+            "`tq restore`, and then delete the directory.",
+            own.root,
+        )
+
+
+def _wait_while(condition: Callable[[], object], timeout_s: float) -> Polling:
+    clock = RealClock()
+    deadline_s = clock.monotonic_s() + timeout_s
+    while condition() and clock.monotonic_s() < deadline_s:
+        yield

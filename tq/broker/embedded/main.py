@@ -1,0 +1,101 @@
+"""Configures and runs the broker of an embedded queue, and reports its errors to the process that started it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from tq.auth import api_keys
+from tq.broker import run
+from tq.broker.embedded.lifetime import Lifetime, remove_socket, rotate_log
+from tq.config import Config, load
+from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
+from tq.model import cbor
+from tq.system import RealDisk, RealRandom
+from tq.system.queue_directory import ADMIN_KEY, BROKER_LOCK, IDENTITY, READY, FileLock, QueueDirectory
+from tq.util import atomic_write
+
+DEFAULTS: Final = {
+    "TQ_LOG__LEVEL": "warning",
+    "TQ_LIMITS__DISK_FREE_MIN_BYTES": str(128 << 20),  # The usual default exceeds the size of a small volume.
+}
+TAKEOVER_POLL_S: Final = 0.02
+TAKEOVER_POLLS: Final = 3_000
+
+
+def main(root: str, start_lock_descriptor: int) -> int:
+    """Run the broker until it has no users, and return the exit code."""
+    directory, start_lock = QueueDirectory(root), FileLock(start_lock_descriptor)
+
+    def on_ready() -> None:
+        _report(READY)
+        start_lock.close()
+
+    os.umask(0o077)  # The socket's mode is the access control.
+    try:
+        os.chdir(root)  # A relative socket path is never too long.
+        settings = directory.read_record().merge_settings(os.environ)
+        config = _configure(directory, settings)
+        _take_over(directory)
+        rotate_log(directory)
+        if not os.path.exists(ADMIN_KEY):
+            atomic_write.replace(directory.path(ADMIN_KEY), f"{api_keys.new(RealRandom()).text}\n".encode())
+        failures = run.run_until_stopped(config, Lifetime(directory, settings, on_ready))
+    except (TqError, OSError) as error:
+        failures = [error]
+    if failures:
+        _report(_explain(failures[0], root))
+    return run.print_failures(failures)
+
+
+def _configure(directory: QueueDirectory, settings: Mapping[str, str]) -> Config:
+    if not cbor.HAS_STRICT_DECODER:
+        raise ConfigError("cbor2 is too old for the broker. Run `pip install 'cbor2>=6.3,<7'`")
+    fixed = {"node.data_dir": directory.root, "http.listen": "", "auth.admin_key_file": directory.path(ADMIN_KEY)}
+    config = load(None, {**DEFAULTS, **settings}, fixed).config
+    # `RealDisk` makes this check only in an empty directory, and the lock files already exist.
+    disk = RealDisk(directory.root)
+    if disk.is_remote and config.storage.remote_disk != "allow" and not disk.exists(IDENTITY):
+        raise ConfigError(
+            f"locks and syncs are not reliable on a file system of type {disk.file_system}. Use a local disk, or "
+            "accept the risk with TQ_STORAGE__REMOTE_DISK=allow"
+        )
+    return config
+
+
+def _take_over(directory: QueueDirectory) -> None:
+    """Make any running broker exit, and hold its lock until this process exits."""
+    for _ in range(TAKEOVER_POLLS):
+        remove_socket()
+        if directory.try_lock(BROKER_LOCK) is not None:
+            return
+        threading.Event().wait(TAKEOVER_POLL_S)
+    raise ConfigError("the previous broker does not stop. Kill its process, `python -m tq.broker.embedded`")
+
+
+def _report(text: str) -> None:
+    """Send the outcome of the start, and close the pipe. Later reports are discarded."""
+    with suppress(BrokenPipeError):  # The user has exited.
+        os.write(sys.stdout.fileno(), b"\0" + text.encode(errors="replace"))
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, sys.stdout.fileno())
+    os.close(null)
+
+
+def _explain(error: Exception, root: str) -> str:
+    message = (error.message if isinstance(error, TqError) else str(error)).rstrip(".")
+    if isinstance(error, DataDamaged):
+        path = shlex.quote(root)
+        return (
+            f"{message}.\nCopying a queue while it is in use can cause this. For an embedded queue, stop the "
+            f"application, and write the restore command as `TQ_NODE__DATA_DIR={path} tq restore {path} --config "
+            f"{os.devnull}`."
+        )
+    if isinstance(error, (OSError, StorageFailed)):
+        return f"{message}. Check that this user can write to the directory, and that its disk has free space."
+    return message

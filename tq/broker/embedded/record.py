@@ -1,0 +1,39 @@
+"""Stores an embedded broker's version, settings and downgrade window for its successors.
+
+Other brokers count the window from their own start. An embedded one may never run for that long.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+import structlog
+
+from tq.broker.broker import Broker
+from tq.statemachine.format_version import FORMATS
+from tq.system import Clock
+from tq.system.queue_directory import RECORD, BrokerRecord, QueueDirectory
+from tq.util import atomic_write
+from tq.version import VERSION
+
+
+def record_start(directory: QueueDirectory, settings: Mapping[str, str], broker: Broker, clock: Clock) -> None:
+    """Continue the stored downgrade window, and store the record of a broker that has started to serve."""
+    now_ms, term = clock.wall_ms(), broker.node.term
+    upgraded_ms = find_window_start_ms(directory.read_record(), term, now_ms)
+    broker.remote_nodes.format_gate.set_upgrade_age(now_ms - upgraded_ms)
+    record = BrokerRecord(VERSION, settings, FORMATS[-1], term, upgraded_ms)
+    try:
+        atomic_write.replace(directory.path(RECORD), json.dumps(record._asdict()).encode())
+    except OSError as error:  # A broker on a full disk must still serve, so that tasks can be purged.
+        structlog.get_logger("tq.broker").warning("cannot store the broker's settings", error=str(error))
+
+
+def find_window_start_ms(previous: BrokerRecord, term: int, now_ms: int) -> int:
+    """Return the stored start, unless another release may have served the directory since then.
+
+    Each start begins a Raft term, so a gap reveals even a broker that stores no record.
+    """
+    is_continued = previous.format == FORMATS[-1] and previous.term + 1 == term
+    return min(previous.upgraded_ms, now_ms) if is_continued else now_ms

@@ -1,0 +1,81 @@
+"""Creates an embedded queue's directory, and checks that this process may use it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from importlib.util import find_spec
+
+from tq import portability
+from tq.errors import ConfigError
+from tq.protocol.addresses import EMBEDDED
+from tq.system import LOCK_NAME, RealDisk
+from tq.system.queue_directory import IDENTITY, USERS_LOCK, QueueDirectory
+
+
+def address_of(path: str | os.PathLike[str]) -> str:
+    return EMBEDDED + os.path.abspath(os.path.expanduser(path))
+
+
+def directory_of(address: str) -> QueueDirectory:
+    return QueueDirectory(os.path.realpath(address.removeprefix(EMBEDDED)))
+
+
+def check_installation() -> None:
+    """Raise ``ConfigError`` unless brokers and workers can run here."""
+    try:
+        portability.require_unix("embedded mode")
+    except portability.UnsupportedPlatform as error:
+        raise ConfigError(str(error)) from None
+    if find_spec("lmdb") is None:
+        raise ConfigError("embedded mode needs the broker and the worker. Install `tq` instead of `tq-client`.")
+    if getattr(sys, "frozen", False):
+        raise ConfigError("embedded mode does not run in a frozen program, because it starts a Python interpreter.")
+
+
+def create_queue(address: str) -> None:
+    """Create the queue unless it exists. A stopped broker's data directory is adopted. Raises ``ConfigError``."""
+    check_installation()
+    directory = directory_of(address)
+    if os.path.exists(directory.path(USERS_LOCK)):
+        return
+    try:
+        names = {name for name in RealDisk(directory.root).list() if not name.startswith(".")}
+        if IDENTITY in names:
+            _check_owner(directory, IDENTITY)
+        elif USERS_LOCK not in names and (foreign := names - {LOCK_NAME, "lost+found"}):
+            raise ConfigError(
+                f"cannot create a queue in {directory.root}: it contains other files, such as {min(foreign)}. Give "
+                f"the queue its own directory, such as {directory.path('queue')}."
+            )
+        os.close(os.open(directory.path(USERS_LOCK), os.O_RDWR | os.O_CREAT, 0o600))
+        with suppress(PermissionError):  # A mounted volume can belong to root. Each file is private too.
+            os.chmod(directory.root, 0o700)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot create a queue in {directory.root}: {error.strerror}. Choose a directory that this user can "
+            "write to, on a disk with free space."
+        ) from error
+
+
+def check_queue(address: str) -> None:
+    """Raise ``ConfigError`` unless the queue exists, and this process could start its broker."""
+    check_installation()
+    directory = directory_of(address)
+    try:
+        _check_owner(directory, USERS_LOCK)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot open an embedded queue in {directory.root}: {error.strerror}. Check the path and the user. "
+            "The application creates the queue when it first starts."
+        ) from error
+
+
+def _check_owner(directory: QueueDirectory, name: str) -> None:
+    """Reject even root, whose broker would create files that the owner cannot open."""
+    if (owner := os.stat(directory.path(name)).st_uid) != os.geteuid():
+        raise ConfigError(
+            f"the queue in {directory.root} belongs to another user. Run this program with `sudo -u '#{owner}'`, or "
+            "change the owner with `chown -R`."
+        )

@@ -1,0 +1,61 @@
+"""Starts the broker of an embedded queue, and finds out whether that succeeded."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from typing import Final
+
+from tq.system.queue_directory import LOG, FileLock, QueueDirectory
+
+# The broker can outlive this process, so it must not inherit the links to systemd or to a worker.
+PRIVATE_VARIABLES: Final = ("NOTIFY_SOCKET", "TQ_WORKER")
+REPORT_BYTES_MAX: Final = 65_536
+
+
+class Launch:
+    """One start of a broker. Its report comes through a pipe, because a full disk would lose it in the log.
+
+    With ``is_detached``, the broker does not stay a child of this process.
+    """
+
+    def __init__(self, directory: QueueDirectory, start_lock: FileLock, *, is_detached: bool) -> None:
+        # After an upgrade, an older process runs this command with the newer code, so the arguments must not change.
+        arguments = [directory.root, str(start_lock.descriptor), "detached" if is_detached else "child"]
+        log = os.open(directory.path(LOG), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        try:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "tq.broker.embedded", *arguments],
+                bufsize=0,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env={name: value for name, value in os.environ.items() if not name.startswith(PRIVATE_VARIABLES)},
+                pass_fds=[start_lock.descriptor],
+                start_new_session=True,
+            )
+        finally:
+            os.close(log)
+        assert self._process.stdout is not None
+        self._pipe = self._process.stdout
+        self._output = b""
+        os.set_blocking(self._pipe.fileno(), False)
+
+    def poll(self) -> str | None:
+        """Return None while the broker is starting. Then return ``READY``, its error, or "" if it has crashed."""
+        try:
+            while data := os.read(self._pipe.fileno(), REPORT_BYTES_MAX):
+                self._output = (self._output + data)[-REPORT_BYTES_MAX:]
+        except BlockingIOError:
+            return None
+        self.close()
+        # The zero byte separates the report from anything that `sitecustomize` has printed.
+        return self._output.partition(b"\0")[2].decode(errors="replace")
+
+    def close(self) -> None:
+        self._pipe.close()
+
+    def reap(self) -> bool:
+        """Return whether the child process has exited."""
+        return self._process.poll() is not None

@@ -1,0 +1,77 @@
+"""Sends the worker's log to the host's ``logging`` configuration, and captures tasks' lines for their errors."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from functools import partialmethod
+from typing import Any, Final
+
+from tq.observability.log_format import FORMATTED, escape_entry, safe_repr
+from tq.util.redact import mask_secrets
+from tq.worker.context import CURRENT
+from tq.worker.log import capture_line
+from tq.worker.logger import LOGGER_NAME
+
+_latest: Final = threading.local()  # Its `record` keeps a line that several handlers write from being captured twice.
+
+
+class HostLogger:
+    """The part of a structlog logger that the worker uses. A traceback appears below its line."""
+
+    def _write(self, level: int, event: str, /, *, exc_info: Any = None, exception: str = "", **fields: Any) -> None:
+        logger = logging.getLogger(LOGGER_NAME)
+        if logger.isEnabledFor(level):
+            details = "".join(f" {name}={safe_repr(value)}" for name, value in fields.items())
+            below = f"\n{exception.rstrip()}" if exception else ""
+            # The event is part of the template, because error trackers group records by it.
+            template = f"tq: {event.replace('%', '%%')}%s"
+            logger.log(level, template, mask_secrets(escape_entry(details + below)), exc_info=exc_info)
+
+    debug = partialmethod(_write, logging.DEBUG)
+    info = partialmethod(_write, logging.INFO)
+    warning = partialmethod(_write, logging.WARNING)
+    error = partialmethod(_write, logging.ERROR)
+    exception = partialmethod(_write, logging.ERROR, exc_info=True)
+
+
+class _Capture:
+    """A handler's last filter. It sees a line only as that handler writes it, after any redaction."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        self._handler = handler
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        is_wanted = CURRENT.get(None) is not None and self._handler.filters[-1:] == [self]
+        if is_wanted and getattr(_latest, "record", None) != weakref.ref(record):
+            _latest.record = weakref.ref(record)
+            try:
+                capture_line({FORMATTED: self._handler.format(record)})
+            except Exception:  # noqa: BLE001 - the handler is about to meet the same error, and reports it
+                return True
+        return True
+
+
+def capture_task_lines() -> None:
+    """Attach to the host's console and file handlers. Call this again to cover those that it has added since."""
+    for handler in _list_handlers():
+        if not (handler.filters and isinstance(handler.filters[-1], _Capture)):
+            _detach(handler)
+            handler.addFilter(_Capture(handler))
+
+
+def stop_capturing() -> None:
+    for handler in _list_handlers():
+        _detach(handler)
+
+
+def _detach(handler: logging.Handler) -> None:
+    for capture in [each for each in handler.filters if isinstance(each, _Capture)]:
+        handler.removeFilter(capture)
+
+
+def _list_handlers() -> list[logging.Handler]:
+    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
+    handlers = [logging.lastResort, *[handler for logger in loggers for handler in getattr(logger, "handlers", ())]]
+    return [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]

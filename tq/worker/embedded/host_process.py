@@ -1,0 +1,49 @@
+"""The process-wide changes that embedded workers need. They are undone when the last worker has stopped."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final
+
+from tq.runtime.startup import probe_capabilities
+from tq.runtime.trio_order import fifo_scheduling
+from tq.worker.context import CURRENT
+from tq.worker.embedded.host_logging import HostLogger, capture_task_lines, stop_capturing
+from tq.worker.executors.interrupt import forbid_interrupts
+from tq.worker.log import warn_missing_capability
+from tq.worker.logger import pinned_logger
+from tq.worker.process_state import forks
+from tq.worker.process_state.thread_contexts import isolate_new_threads
+
+
+class _State:
+    lock: Final = threading.Lock()
+    changes: Final = ExitStack()
+    workers = 0
+
+
+@contextmanager
+def adapt_host_process() -> Iterator[None]:
+    with _State.lock:
+        if not _State.workers:
+            _apply(_State.changes)
+        _State.workers += 1
+    try:
+        yield
+    finally:
+        with _State.lock:
+            _State.workers -= 1
+            if not _State.workers:
+                _State.changes.close()
+
+
+def _apply(changes: ExitStack) -> None:
+    changes.enter_context(pinned_logger(HostLogger()))
+    probe_capabilities(warn_missing_capability)
+    forks.install_fork_hooks(is_host_fork=lambda: CURRENT.get(None) is None)
+    for change in (forbid_interrupts, fifo_scheduling, isolate_new_threads):
+        changes.enter_context(change())
+    capture_task_lines()
+    changes.callback(stop_capturing)
