@@ -12,7 +12,7 @@ from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import EventKind, SubmitOutcome
-from tq.model.task_spec import Spec, encode
+from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.tasks import submit as submit_module
 from tq.store import keys
@@ -28,12 +28,18 @@ class LookupOnly(dict[str, int]):
     keys = items = values = __iter__
 
 
-plain = st.builds(
-    lambda type_, queue, priority, payload: {"type": type_, "queue": queue, "priority": priority, "payload": payload},
-    st.sampled_from("ab"),
-    st.sampled_from(["default", "q"]),
-    st.sampled_from([0, 100, 150, 255]),
-    st.binary(max_size=4),
+plain = st.fixed_dictionaries(
+    {
+        "type": st.sampled_from("ab"),
+        "queue": st.sampled_from(["default", "q"]),
+        "priority": st.sampled_from([0, 100, 150, 255]),
+        "payload": st.binary(max_size=4),
+    },
+    optional={
+        "timeout_ms": st.sampled_from([1_000, 60_000]),
+        "retry": st.sampled_from([Retry(1), Retry(base_ms=7)]),
+        "result_ttl_ms": st.just(5_000),
+    },
 )
 
 
