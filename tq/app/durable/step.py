@@ -41,6 +41,7 @@ from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.late_calls import check_not_dropped
 from tq.worker.durable.mistakes import check_awaited
+from tq.worker.embedded.stray_steps import warn_if_stray
 from tq.worker.handlers import is_async_callable
 from tq.worker.outer_decorators import note_declaration
 
@@ -122,6 +123,8 @@ class _BaseStep(Generic[P, R]):
                 "step in your own thread, wrap the function with `step()` inside the task, as in `pool.map(step(f), "
                 "files)`."
             )
+        if context is None:
+            warn_if_stray(self.identity.name)
         # No other step is running around this call.
         if CURRENT_STEP.get() is None:
             if context is not None:
