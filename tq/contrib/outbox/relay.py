@@ -328,6 +328,8 @@ class Relay:
         if settled_count is not None:  # A batch was sent, so more rows may be waiting.
             if settled_count:
                 self._last_sent_ms = self._clock.monotonic_ms()
+                # A busy relay never polls. Requiring progress keeps the skipped rows from filling every batch.
+                self._end_expired_skips(self._clock.wall_ms())
             return 0
         return min(self._choose_pause_s(), HANDOVER_POLL_S) if is_waiting_for_lease else self._choose_pause_s()
 
@@ -427,6 +429,11 @@ class Relay:
         """Let other relays take the lease soon, because this one has nothing to send."""
         self._lease.shorten()
 
+    def _end_expired_skips(self, now_ms: int) -> None:
+        self._skipped_queues = _without_expired(self._skipped_queues, now_ms)
+        self._skipped_rows = _without_expired(self._skipped_rows, now_ms)
+        self._other_cluster_types = _without_expired(self._other_cluster_types, now_ms)
+
     def _has_work(self) -> bool:
         """Return whether this relay could send a row now. The check does not write to the database.
 
@@ -437,9 +444,7 @@ class Relay:
         leaves a row unsent.
         """
         now_ms = self._clock.wall_ms()
-        self._skipped_queues = _without_expired(self._skipped_queues, now_ms)
-        self._skipped_rows = _without_expired(self._skipped_rows, now_ms)
-        self._other_cluster_types = _without_expired(self._other_cluster_types, now_ms)
+        self._end_expired_skips(now_ms)
         # Select when the oldest sendable row was first sent, or else when it was created.
         query = (
             f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER "

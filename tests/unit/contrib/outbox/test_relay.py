@@ -72,6 +72,34 @@ def test_a_thread_waits_for_a_missing_table(
     assert arguments(broker) == [b'{"number":1}']
 
 
+@pytest.fixture
+def blocker(connection: sqlite3.Connection, broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Put a row for a full queue first, whose backoff is always over. Return the task that fills the queue."""
+    monkeypatch.setattr(relay, "FULL_QUEUE_BACKOFF_MS", 0)
+    monkeypatch.setattr(relay, "BATCH_TASKS_MAX", 1)
+    broker.client.set_queue("full", max_length=1)
+    with connection, outbox(connection):
+        double.options(queue="full").submit(0)
+    submit(connection, 1, 2, 3)
+    return broker.client.submit("echo", queue="full").id
+
+
+def test_busy_relay_returns_to_a_queue_that_was_full(url: str, broker: MemoryBroker, blocker: str) -> None:
+    busy = Relay(url, app)
+    for _ in range(2):
+        busy._tick(needs_tables=True)
+    broker.client.cancel(blocker)
+    busy._tick(needs_tables=True)
+    delivered = set(arguments(broker))
+    assert busy.send() == 2
+    assert delivered == {b"", b'{"number":0}', b'{"number":1}'}
+
+
+@pytest.mark.usefixtures("blocker")
+def test_single_pass_ends_while_a_queue_stays_full(url: str) -> None:
+    assert Relay(url, app).send() == 3
+
+
 def test_create_tables_adds_a_missing_table(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     submit(connection, 1)
     connection.execute("DROP TABLE tq_outbox_relay")
