@@ -9,7 +9,8 @@ child IDs have been computed from the call, so middleware cannot change them.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from tq import limits
 from tq.client.ids import IdGenerator, KeyedIdGenerator, to_bytes
@@ -23,6 +24,9 @@ from tq.system import Clock
 
 _SPEC_RULE = 'must be a TaskSpec, for example `TaskSpec("echo", b"hello")`'
 _KEY_HINT = ". To deduplicate by another string, use `idempotency_key`"
+
+ORDER_KEY_CHECKS: Final[set[Callable[[str], None]]] = set()
+"""Framework hooks that receive the type of each task that is submitted with an order key."""
 
 
 class Admitted(NamedTuple):
@@ -55,7 +59,7 @@ class Gate:
         if self.middleware is not None:
             spec = self.middleware.before(spec)
         id = ids.take(1)[0].to_bytes(limits.ID_BYTES, "big") if spec.id is None else to_bytes("id", spec.id, _KEY_HINT)
-        return spec, id, self._encode(spec, id)
+        return spec, id, self._encode_submission(spec, id)
 
     def admit_batch(self, specs: list[TaskSpec], ids: IdGenerator | KeyedIdGenerator) -> Admitted:
         """Admit several tasks. An invalid one becomes a rejection, but an exception from middleware is raised."""
@@ -70,7 +74,7 @@ class Gate:
             try:
                 if spec.id is not None:
                     id = to_bytes("id", spec.id, _KEY_HINT)
-                raw = self._encode(spec, id)
+                raw = self._encode_submission(spec, id)
             except InvalidRequest as error:
                 batch.rejections[len(batch.ids)] = Submitted(id, "invalid", None, error)
             except PayloadTooLarge as error:
@@ -85,6 +89,13 @@ class Gate:
             spec = self.middleware.add_headers(spec, route)
         # The step history reports an oversized compensation itself.
         return self._encode(spec, id, checks_size=route is not Route.COMPENSATION)
+
+    def _encode_submission(self, spec: TaskSpec, id: bytes) -> bytes:
+        raw = self._encode(spec, id)
+        if spec.order_key is not None:
+            for check in ORDER_KEY_CHECKS:
+                check(spec.type)
+        return raw
 
     def _encode(self, spec: TaskSpec, id: bytes, *, checks_size: bool = True) -> bytes:
         raw = encode(spec, id)

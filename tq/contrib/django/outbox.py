@@ -7,20 +7,22 @@ the transaction. Outside a transaction, tasks go directly to the brokers.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import attrs
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.connection import ConnectionProxy
 
-from tq.client.operations.outbox import OUTBOX_PROVIDERS, OutboxEntry
+from tq.client.gate import ORDER_KEY_CHECKS
+from tq.client.operations.outbox import OUTBOX_PROVIDERS, OutboxEntry, current_outbox
 from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections, track_connections
 from tq.contrib.outbox.inserts import Rows, build_rows, insert_with_cursor
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import RUNNING_RELAYS
+from tq.util.submission_log import get_submission_logger
 
 
 def get_outbox_alias() -> str | None:
@@ -109,6 +111,23 @@ def install_outbox() -> None:
     track_connections()
     if find_transaction_outbox not in OUTBOX_PROVIDERS:
         OUTBOX_PROVIDERS.append(find_transaction_outbox)
+        ORDER_KEY_CHECKS.add(_check_ordered_task)
+
+
+def _check_ordered_task(type_: str) -> None:
+    alias = get_outbox_alias()
+    if alias is not None and current_outbox() is None:
+        _warn_once_about_order(type_, alias)
+
+
+@lru_cache(maxsize=1_000)
+def _warn_once_about_order(type_: str, alias: str) -> None:
+    get_submission_logger("tq.client.outbox").warning(
+        "tq: task %s has an order key but was submitted outside a transaction, so it can overtake earlier tasks that "
+        "are still in the outbox. Submit it inside `transaction.atomic(%s)`.",
+        type_,
+        "" if alias == DEFAULT_DB_ALIAS else f"using={alias!r}",
+    )
 
 
 def _find_transaction(alias: str) -> ConnectionHandle | None:

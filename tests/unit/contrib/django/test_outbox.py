@@ -13,7 +13,7 @@ from django.db import connection, transaction
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES
-from tq import App, NotFound
+from tq import App, NotFound, group
 from tq.contrib.django import on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.models import OutboxRow
@@ -89,6 +89,31 @@ def test_submission_in_a_transaction_becomes_a_row(broker: MemoryBroker) -> None
     broker.run_until_done()
     result.refresh()
     assert result.return_value == "Hello Ada"
+
+
+ROUTES = {
+    "submit": lambda task: task.submit(1),
+    "submit_many": lambda task: task.submit_many([(1,), (2,)]),
+    "on_commit": lambda task: on_commit(task).submit(1),
+    "workflow": lambda task: group([task.task(1), task.task(2)]).submit(),
+}
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_ordered_task_that_bypasses_the_outbox_is_reported_once(broker: MemoryBroker, caplog, route: str) -> None:
+    broker.use(own_app := App())
+    plain = own_app.task(name=f"ordered.{route}")(lambda number: None)
+    submit, ordered = ROUTES[route], plain.options(order_key="ticket")
+    submit(plain)
+    with transaction.atomic():
+        submit(ordered)
+    with override_settings(TQ_OUTBOX=None):
+        submit(ordered)
+    assert not caplog.records
+    submit(ordered)
+    submit(ordered)
+    (warning,) = caplog.messages
+    assert plain.name in warning
 
 
 def test_rollback_discards_the_row(broker: MemoryBroker) -> None:
