@@ -16,6 +16,7 @@ import attrs
 
 from tq import limits
 from tq.broker.cluster_member import ELECTION_MS
+from tq.broker.leader.disk_watch import FREE_SPACE_ADVICE
 from tq.broker.replica import damage_marker
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
@@ -167,7 +168,7 @@ def _check_free_space(disk: RealDisk, config: Config) -> Finding:
         return Finding("disk", text)
     text += (
         f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB "
-        "(limits.disk_free_min_bytes). Free some space, or run `tq purge`"
+        f"(limits.disk_free_min_bytes). {FREE_SPACE_ADVICE}"
     )
     return Finding("disk", text, is_problem=True)
 

@@ -11,11 +11,13 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from tests.integration.cluster.processes import eventually
 from tq import Client, Grant, Session
 from tq.bench.processes import Broker, Sandbox, start_all
+from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
 from tq.client.specs import TaskSpec
 from tq.errors import DiskFull
 
@@ -77,8 +79,12 @@ def check_purge_frees_space(client: Client, broker: Broker) -> None:
 
 
 def accepts_task(client: Client) -> bool:
+    return accepts(client, [TaskSpec("echo", bytes(MIB))])
+
+
+def accepts(client: Client, specs: list[TaskSpec]) -> bool:
     try:
-        return client.submit("echo", bytes(MIB)).outcome == "created"
+        return all(item.outcome == "created" for item in client.submit_many(specs))
     except DiskFull:
         return False
 
@@ -106,6 +112,24 @@ def submissions() -> None:
                 (grant,) = session.claim(wait=5)
                 assert session.complete(grant, b"done") == "applied"
             check_purge_frees_space(client, broker)
+
+
+def scattered() -> None:
+    """Tasks that fit none of the store's free pages fill the disk, with the smallest watermark that is not reported."""
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 460, SAFE_WATERMARK_BYTES // MIB)
+        with Client(broker.address, timeout=120) as client:
+            for _ in range(120):
+                specs = [TaskSpec("echo", bytes(60_000), queue=queue) for queue in "ab" * 15]
+                eventually("the broker accepts tasks", partial(accepts, client, specs), broker)
+            client.cancel_where(queue="a")
+            client.purge_where(queue="a")
+            for size, batch in ((500_000, 20), (500_000, 1), (4_200, 1_000)):  # 4,200 bytes take two pages.
+                fill(client, size, batch)
+                restart(broker, kill=True)
+            client.cancel_where(state="pending")
+            client.purge_where(state="cancelled")
+            eventually("the broker accepts tasks again", partial(accepts, client, [TaskSpec("echo")]), broker)
 
 
 def others() -> None:
@@ -230,6 +254,7 @@ def lock_file() -> None:
 
 SCENARIOS: dict[str, Callable[[], None]] = {
     "submissions": submissions,
+    "scattered": scattered,
     "crowd": crowd,
     "others": others,
     "lock_file": lock_file,

@@ -10,8 +10,9 @@ some.
   result that does not fit is rejected, and the worker reports it again. Small results are always accepted. The reserve
   is for claims, cancellations and purges: LMDB writes new pages before it frees old ones, so nothing could be deleted
   on a full disk.
-- A command is rejected if the disk itself cannot hold it in both the log and the store, even if the store has unused
-  space. LMDB cannot reuse a page until two commits later, nor while a copy is open.
+- A large command must also fit on the disk itself, even if the store has unused space. LMDB needs adjacent pages for a
+  large value, and cannot reuse a page until two commits later, nor while a copy is open. A submission must leave the
+  whole reserve there. Results may use a quarter of it, so that the accepted tasks can finish.
 - A leader with free space also rejects submissions if too few followers have space to commit them. Further entries
   would fill the other followers' disks and stop those nodes. An unreachable follower counts as full, but only while
   another follower is actually low on space.
@@ -38,8 +39,10 @@ from tq.system import Clock, Disk, RealDisk
 
 CHECK_INTERVAL_MS = 1_000
 COPIES = 2  # Accepted data is written twice: to the log and to the store.
+PAGE_ROUNDING = 2  # The store rounds values up to whole pages, which can double their size.
+COPIES_MAX = 1 + PAGE_ROUNDING
 RESERVE_BYTES_MAX = 64 * limits.MIB
-OVERHEAD_BYTES = 1 * limits.MIB  # Left free for the pages that a checkpoint writes in addition to the commands' data.
+SAFE_WATERMARK_BYTES = 2 * RESERVE_BYTES_MAX  # The smallest watermark that gets the whole reserve.
 TIGHT_BYTES = 64 * limits.MIB  # This far above the watermark, the log shrinks before anything is rejected.
 DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle, ValuesSet)  # Commands that carry user data.
 SMALL_ITEM_BYTES = 1 * limits.KIB  # Commands with at most this size per task are always accepted.
@@ -48,6 +51,10 @@ SAMPLES_MAX: Final = 144
 SAMPLES_MIN: Final = 18
 """A forecast needs three hours of samples, because a new cluster's disk usage grows at first and then levels off."""
 FORECAST_HORIZON_MS: Final = 90 * 86_400_000
+FREE_SPACE_ADVICE: Final = (
+    "Free some space, or delete finished tasks with `tq purge`. A purge does not shrink the store's file, so if that "
+    "is not enough, stop the broker and run `tq compact`"
+)
 
 
 class DiskUsage:
@@ -115,7 +122,8 @@ class DiskWatch:
         self._next_check_ms = 0
         self._accepted_bytes = 0  # The size of the commands accepted since the last measurement.
         self._remeasure_after_bytes = 0  # How much can be accepted before measuring again.
-        self._writable_bytes: float = inf  # What fits without reclaiming space, or infinity if the disk is not tight.
+        # The space above the reserve that is certainly free, or infinity if the disk is not tight.
+        self._writable_bytes: float = inf
         # The free and reclaimable space above the reserve, or infinity while the disk is not low.
         self._bytes_above_reserve: float = inf
         self._low_peers_free_bytes: dict[str, int] = {}  # The free bytes of peers that are low on space.
@@ -183,7 +191,8 @@ class DiskWatch:
         self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - watermark)
 
         # Accepted commands will be written twice: to the log, and then to the store with its other unsaved changes.
-        remaining_bytes = self.free_bytes - COPIES * self._usage.pending_bytes(accepted_bytes) - self._usage.dirty_bytes
+        pending_bytes, dirty_bytes = self._usage.pending_bytes(accepted_bytes), self._usage.dirty_bytes
+        remaining_bytes = self.free_bytes - COPIES * pending_bytes - dirty_bytes
         headroom_bytes = remaining_bytes - watermark
         self.is_tight = headroom_bytes < TIGHT_BYTES
         # This limits the Raft log that is kept for lagging peers.
@@ -194,7 +203,8 @@ class DiskWatch:
             # Space is short, so also count what can be reclaimed: unused pages in the store, and the compactable log.
             available_bytes = remaining_bytes + self._usage.reusable_bytes + self._usage.compactable_log_bytes
             self._is_low = available_bytes < low_threshold or remaining_bytes < self._reserve_bytes // 2
-            self._writable_bytes = remaining_bytes - min(OVERHEAD_BYTES, self._reserve_bytes // 2)
+            unwritten_bytes_max = COPIES_MAX * pending_bytes + PAGE_ROUNDING * dirty_bytes
+            self._writable_bytes = self.free_bytes - unwritten_bytes_max - self._reserve_bytes
             if self._is_low:
                 self._bytes_above_reserve = available_bytes - self._reserve_bytes
             headroom_bytes = min(available_bytes - watermark, self._writable_bytes)
@@ -238,8 +248,7 @@ class DiskWatch:
     def guard(self, propose: Propose, followers: Collection[str], reachable: Collection[str]) -> Propose:
         """Wrap ``propose`` so that it raises DiskFull for commands with user data that the disks cannot hold.
 
-        Small commands are always accepted. A large one needs twice its size, because it is written to the log and to
-        the store.
+        Small commands are always accepted. A large one needs space in both the log and the store.
 
         The last ``_reserve_bytes`` of a disk are kept for purges and cancellations, so that an operator can still free
         space. Results and other data from workers may not use those bytes, either on this node or on the followers that
@@ -252,13 +261,14 @@ class DiskWatch:
             # ``operations`` is the number of items in the command, so this tests whether the average item is large.
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
-                available_bytes = self._writable_bytes  # Every command must at least fit on this node's disk.
+                is_submission = isinstance(command, Submit)
+                size_max = (self._writable_bytes + (0 if is_submission else self._reserve_bytes // 4)) / COPIES_MAX
                 # Submissions need no further check here, because they are rejected earlier when a disk is low.
-                if not isinstance(command, Submit) and (is_low or self._low_peers_free_bytes):
+                if not is_submission and (is_low or self._low_peers_free_bytes):
                     follower_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
-                    available_bytes = min(available_bytes, self._bytes_above_reserve, follower_bytes)
-                if COPIES * size > available_bytes:
-                    raise _disk_full_error(size, max(0, int(available_bytes) // COPIES))
+                    size_max = min(size_max, self._bytes_above_reserve / COPIES, follower_bytes / COPIES)
+                if size > size_max:
+                    raise _disk_full_error(size, max(0, int(size_max)))
             propose(command, operations, size, done)
 
         return guarded
@@ -268,7 +278,7 @@ def _disk_full_error(size: int, bound: int) -> DiskFull:
     """Build the error for a request of ``size`` bytes, when the disks have space for at most ``bound`` bytes."""
     return DiskFull(
         f"a disk in the cluster is nearly full: this request has {size:,} bytes, but only requests of up to {bound:,} "
-        "bytes are accepted now. Free some disk space. You can still cancel and purge tasks",
+        f"bytes are accepted now. {FREE_SPACE_ADVICE}",
         retry_after=2,
         detail={"value": size, "bound": bound},
     )

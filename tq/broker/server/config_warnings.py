@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Iterator
 
 from tq import limits
+from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
 from tq.config import (
     WILDCARD_HOSTS,
     Config,
@@ -63,4 +64,10 @@ def config_warnings(config: Config) -> Iterator[str]:
         yield (
             f"limits.disk_free_min_bytes = {free_bytes_min} exceeds the size of the disk that holds node.data_dir "
             f"({disk_bytes / limits.MIB:,.0f} MiB), so every submission would be rejected. Lower the setting"
+        )
+    elif 0 < free_bytes_min < SAFE_WATERMARK_BYTES:  # Zero turns the protection off on purpose.
+        yield (
+            f"limits.disk_free_min_bytes = {free_bytes_min} may leave too little space for purging tasks, so a full "
+            f"disk can stop the broker. Set it to at least {SAFE_WATERMARK_BYTES} "
+            f"({SAFE_WATERMARK_BYTES // limits.MIB} MiB)"
         )

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
 from tests.unit.broker.leader.disk_use import Use
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id, with_limits
-from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, OVERHEAD_BYTES, TIGHT_BYTES, DiskWatch
+from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, TIGHT_BYTES, DiskWatch
 from tq.errors import DiskFull
 from tq.limits import MIB
 from tq.protocol import messages as m
@@ -165,15 +165,16 @@ def test_results_never_use_the_reserve():
     assert takes(watch, REPORT, 10 * MIB)
 
 
-def test_command_is_rejected_if_the_disk_cannot_hold_it():
-    """Unused space in the store does not help, because the command is written to the log first."""
+@pytest.mark.parametrize(("command", "kept_mib"), [(SUBMIT, 32), (REPORT, 24)])
+@pytest.mark.parametrize(("unwritten", "unwritten_mib"), [({}, 0), ({"dirty": MIB}, 2), ({"coming": MIB}, 3)])
+def test_command_is_rejected_if_the_disk_cannot_hold_it(command, kept_mib, unwritten, unwritten_mib):
+    """The store's unused pages may be scattered, and rounding to pages may double the size of each value."""
     disk = SimDisk()
-    disk.fill_after(20 * MIB + OVERHEAD_BYTES)
-    watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40))
+    disk.fill_after((30 + kept_mib + unwritten_mib) * MIB)
+    watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40, **unwritten))
     assert not watch.is_low
-    for command in (SUBMIT, REPORT):
-        assert takes(watch, command, 10 * MIB)
-        assert not takes(watch, command, 10 * MIB + 1)
+    assert takes(watch, command, 10 * MIB)
+    assert not takes(watch, command, 10 * MIB + 1)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,11 @@ def reported(folder: Path, text: str) -> list[str]:
     return list(config_warnings(load(file, {}).config))
 
 
+@pytest.mark.parametrize("watermark", [0, 128 << 20])
+def test_disabled_or_safe_watermark_causes_no_warning(tmp_path: Path, watermark: int) -> None:
+    assert reported(tmp_path, f"[limits]\ndisk_free_min_bytes = {watermark}") == []
+
+
 def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
     assert reported(tmp_path, "") == []
 
@@ -30,6 +35,7 @@ def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
         ('[node]\nadvertise = "0.0.0.0:7379"', "wildcard address"),
         (f'[cluster]\nsecret_file = "s"\npeers = [{PEERS}]', "client of n1 = "),
         ("[leases]\nlease_ms = 60_000", "leases.session_ms"),
+        ("[limits]\ndisk_free_min_bytes = 134_217_727", "134217728"),
         ("[auth]\nrequired = true", "`tq keys new admin.key`"),
         ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "limits.disk_free_min_bytes"),
     ],
