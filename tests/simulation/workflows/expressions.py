@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Any, Literal
 
 import attrs
 
@@ -28,8 +28,9 @@ class Call:
     def is_deduplicated(self) -> bool:
         return self.key in ("unique", "idempotency_key")
 
-    def __str__(self) -> str:
-        traits = [
+    def list_traits(self) -> list[Any]:
+        """Return a description of each option, or a false value if it has its default."""
+        return [
             self.seconds != 1 and f"{self.seconds} s",
             self.failures and f"fails {self.failures}x",
             self.key,
@@ -37,7 +38,9 @@ class Call:
             self.is_stubborn and "stubborn",
             self.body and f"{self.way} {self.body}",
         ]
-        details = ", ".join(trait for trait in traits if trait)
+
+    def __str__(self) -> str:
+        details = ", ".join(filter(None, self.list_traits()))
         return f"{self.name}<{details}>" if details else self.name
 
 
