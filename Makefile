@@ -122,7 +122,7 @@ coverage: $(INSTALLED) $(INSTALLED_SDKS)  ## report the lines and branches that 
 		$(BIN)/python -m coverage combine --quiet && $(BIN)/python -m coverage report && exit $$status
 
 ## Search for faults
-.PHONY: sim combinations torture soak powerloss mutants
+.PHONY: sim combinations differential torture soak powerloss mutants
 
 sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
 	$(BIN)/python -m tests.simulation.cluster --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
@@ -130,6 +130,9 @@ sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUN
 
 combinations: $(INSTALLED)  ## run durable operations under random combinations of circumstances [MINUTES=10] [SEED=number]
 	$(BIN)/python -m tests.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+differential: $(INSTALLED)  ## run random workflows on the previous release and on this code, and group the differences [RUNS=5000] [SEED=first]
+	$(BIN)/python -m tests.tools.differential $(if $(RUNS),--runs $(RUNS)) $(if $(SEED),--seed $(SEED))
 
 torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
 	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \

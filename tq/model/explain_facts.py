@@ -9,6 +9,9 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from tq.model.views import GroupView, QueuePauseView
 
+PREDECESSORS_FEATURE = "predecessors"
+"""The broker feature for the fact ``predecessor``."""
+
 IdT = TypeVar("IdT", bytes, str)
 """A task or group ID: bytes on the wire, and a string in the client."""
 CleanupStatus = Literal["scheduled", "running", "stuck", "failed", "complete"]
@@ -68,6 +71,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     # A task that has not started.
     has_worker: bool  # For a scheduled or waiting task, it is present only if it is false.
     ends_before_due: bool  # Its expiry or deadline comes before the end of its delay or backoff.
+    predecessor: IdT  # The cancelled task that had its unique key, and is still stopping.
     declared_queue: str  # For a task without a worker, the other queue that its code declares.
     draining_workers: list[str]  # Some of the workers that could run the task if they were not shutting down.
     ahead: int | None  # How many tasks the broker handles before this one.

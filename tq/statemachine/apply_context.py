@@ -26,7 +26,7 @@ from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
 from tq.statemachine.settings import Settings
 from tq.statemachine.settings import save as save_settings
-from tq.statemachine.tasks.key_holders import SecondHolders
+from tq.statemachine.tasks.retry_warnings import RetryWarnings
 from tq.statemachine.workflows.group_record import Group
 from tq.store.tables import Table
 from tq.store.txn import Txn
@@ -75,7 +75,7 @@ class ApplyContext:
         "recalled_limits",
         "referrer_cache",
         "released",
-        "second_holders",
+        "retry_warnings",
         "sessions",
         "sessions_ended",
         "sessions_opened",
@@ -110,7 +110,7 @@ class ApplyContext:
         hooks: HookIndex,
         manifests: ManifestIndex,
         dropped_work: DroppedWork,
-        second_holders: SecondHolders,
+        retry_warnings: RetryWarnings,
     ) -> None:
         self.txn = txn
         # The version of the log format in which this entry was written.
@@ -131,7 +131,7 @@ class ApplyContext:
         self.hooks = hooks
         self.manifests = manifests
         self.dropped_work = dropped_work
-        self.second_holders = second_holders
+        self.retry_warnings = retry_warnings
         self.ordinal = 0  # The ordinal of the next position.
         self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
         self.grant_count = 0  # Leases started in this entry.

@@ -27,7 +27,7 @@ def find_started_tasks(txn: ReadTxn, request: m.Message, now_ms: int) -> list[by
                 parts = [] if workflow is None else records.read_parts_from(txn, workflow.id, 0, workflow.part_count)
                 return [id, *[part.id for part in parts]]
             case m.Signal(to=to) | m.UpdateTask(task=to):
-                address, _spec = signals.parse_receiver(to)
-                receiver = signals.find_receiver(txn, address, now_ms)
+                address, spec = signals.parse_receiver(to)
+                receiver = signals.find_receiver(txn, address, now_ms, may_start=spec is not None)
                 return [] if receiver is None else [receiver]
     return []

@@ -264,6 +264,10 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}
     named = {task.spec.unique[0] for task in model.tasks.values() if task.spec.unique is not None}
     assert uniques == {id for key in named for id in model.holders(key)}, "unique keys"
+    stopping = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jx"}
+    assert stopping == {id for key in named for id in model.holders(key, cancelling=True)}, "stopping holders"
+    updated = {key[2:] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jt"}
+    assert updated <= model.tasks.keys(), "start times of purged tasks"
     idempotency_keys = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}
     assert idempotency_keys == {keys.idempotency(key): id for key, id in model.idempotency.items()}, "idempotency keys"
 

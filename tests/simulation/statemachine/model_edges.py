@@ -131,7 +131,7 @@ class Edges:
     def release(self, task: Task, delay: int | None = None) -> None:
         model, rules = self.model, task.options
         task.released, task.unresolved_edges = True, set()
-        task.expires = None if rules.expires_in_ms is None else model.time + rules.expires_in_ms
+        model.start_expiry(task, delay or 0)
         due = model.time + (rules.delay_ms if delay is None else delay)
         if delay is None and rules.not_before_ms:
             due = rules.not_before_ms
@@ -140,7 +140,7 @@ class Edges:
             model.undos.apply_postponement(task)
         elif due > model.time:
             model.to_scheduled(task, due)
-        else:
+        elif not model.waits.wait_for_predecessor(task, model.time):
             model.to_pending(task)
 
     def skip(self, task: Task, parent: bytes, why: str) -> None:

@@ -126,8 +126,9 @@ class KeyLimits:
                 self._configure_key(key, number)
 
     def pending(self, task: Task) -> None:
-        if task.order_position is None:
-            task.order_position = (self.model.index, self.model.ordinal)
+        may_have_waited = task.spec.order_key and task.spec.unique and task.spec.unique_ms is None
+        if task.order_position is None or may_have_waited:
+            task.order_position = task.order_position or (self.model.index, self.model.ordinal)
             for key, number in limits_of(task.spec):
                 if number and not self.configured.get(key):
                     self._configure_key(key, number)

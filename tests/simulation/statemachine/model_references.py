@@ -114,6 +114,16 @@ class References:
         is_linked = self._is_kept_for(task, id) or any(id == parent for parent, _ in task.spec.depends_on)
         return id in task.retained_ids or (is_linked and id not in task.outlived_ids)
 
+    def is_referenced(self, id: bytes) -> bool:
+        """Return whether a task's current run has submitted or awaited the item, or a group around it."""
+        tasks, home = self.model.tasks, self.model.groups.group_of(id)
+        owner = tasks[id].spec.kept_for if id in tasks else None
+        if owner is not None and (owner not in tasks or id not in tasks[owner].outlived_ids):
+            return True
+        if any(id in task.references and not task.references[id].runs_ago for task in tasks.values()):
+            return True
+        return home is not None and self.is_referenced(home.id)
+
     def blocks_purge(self, task: Task, id: bytes) -> bool:
         """Return whether the task is unfinished, and its current run has submitted or last awaited the item."""
         return task.state not in FINAL_STATES and (id in task.retained_ids or self._owns(task, id))

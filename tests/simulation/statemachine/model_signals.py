@@ -45,6 +45,8 @@ class Signals:
             _, first_value, (id, _, has_started) = self.sent[key]
             return [id, False, has_started] if value == first_value else Conflict("")
         id = address if isinstance(address, bytes) else self._holder(address)
+        if id is None and start is None:
+            id = min(model.holders(address, cancelling=True), default=None)
         has_started = id is None and start is not None
         if has_started:
             id = Conflict("") if command.queue not in ("", spec.queue) else self._submit(start)

@@ -110,12 +110,30 @@ class Waits:
     def has_children_to_restart(self, task: Task) -> bool:
         return any(self._is_stopping(id) or self._is_cancelled(id) for id in task.cancelled_children)
 
+    def has_predecessor(self, task: Task) -> bool:
+        spec = task.spec
+        return bool(spec.unique and spec.unique_ms is None and self.model.holders(spec.unique[0], cancelling=True))
+
+    def wait_for_predecessor(self, task: Task, due: int) -> bool:
+        """Postpone a task and its time limits while an earlier holder of its key is stopping. Return whether it is."""
+        if not self.has_predecessor(task):
+            return False
+        self._join_order(task)
+        self.model.to_scheduled(task, self.model.time + 250)
+        task.expires, task.deadline = (limit and limit + task.due - due for limit in (task.expires, task.deadline))
+        return True
+
+    def _join_order(self, task: Task) -> None:
+        if task.spec.order_key is not None and task.order_position is None:
+            task.order_position = (self.model.index, self.model.ordinal)
+            self.model.ordinal += 1
+
     def on_due(self, task: Task) -> None:
         """Restart the children that were cancelled with the task, and then make it pending."""
+        if self.wait_for_predecessor(task, task.due):
+            return
         if task.cancelled_children and task.spec.order_key is not None:
-            if task.order_position is None:
-                task.order_position = (self.model.index, self.model.ordinal)
-                self.model.ordinal += 1
+            self._join_order(task)
             if not self.model.key_limits.holds_order_key(task):
                 task.due = self.model.time + 1_000
                 return

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from tests.simulation.workflows.evaluation import format_value
+from tests.simulation.workflows.exceptions import may_find_cancelled_task
 from tests.simulation.workflows.expressions import Group, chain_of
 from tests.simulation.workflows.history import History
 from tests.simulation.workflows.oracle import Oracle
@@ -46,8 +47,10 @@ class Bystanders:
             with suppress(QueueFull):
                 handle = self._program.build(chain_of(call)).then(self._program.echo).submit()
                 first = handle.steps[0].status()
-                if first.state != "cancelled" and not first.cancelling:  # A key also finds a cancelled task.
+                if first.state != "cancelled" and not first.cancelling:
                     self._expectations.append(_Expectation(f"the second workflow with {call.name}", handle, call.name))
+                elif not may_find_cancelled_task(call):
+                    self._oracle.report("lost submission", f"the key of {call.name} has found a cancelled task")
 
     def submit_reversed_group(self) -> None:
         """Submit the shared calls in the opposite order. The broker may reject that, or treat it as the same group."""

@@ -8,7 +8,7 @@ from typing import Literal, TypeVar
 
 import attrs
 
-from tests.simulation.workflows.expressions import Call, Chain, Group, Policy, Step, Way, chain_of
+from tests.simulation.workflows.expressions import Call, Chain, Group, Policy, Step, Way, chain_of, map_calls
 
 T = TypeVar("T")
 Verb = Literal[
@@ -93,6 +93,21 @@ class Case:
 
 def generate(seed: int, *, uses_ids: bool = True) -> Case:
     """Return the seed's case. Without ``uses_ids``, the same case uses only the original handle."""
+    case = generate_basic(seed, uses_ids=uses_ids)
+    random = Random(f"timing {seed}")
+    scheduling_rate, stubborn_rate = random.choice([0, 0, 0.3]), random.choice([0, 0.7])
+
+    def vary_timing(call: Call) -> Call:
+        if call.is_shared:  # Another caller can then submit the key while the task is stopping.
+            return attrs.evolve(call, is_stubborn=random.random() < stubborn_rate)
+        is_scheduled = call.name != ROOT and random.random() < scheduling_rate
+        return attrs.evolve(call, not_before_s=random.choice([3, 9])) if is_scheduled else call
+
+    return attrs.evolve(case, workflow=map_calls(vary_timing, case.workflow))
+
+
+def generate_basic(seed: int, *, uses_ids: bool = True) -> Case:
+    """Return the seed's case without variations in timing. Regression tests rely on it staying the same."""
     return _Generator(seed, uses_ids).case()
 
 

@@ -71,6 +71,11 @@ def is_needed_by_another_caller(history: History, call: Call) -> bool:
     return call.name in history.shared
 
 
+def may_find_cancelled_task(call: Call) -> bool:
+    """Unlike a unique key, an idempotency key keeps referring to its task after a cancellation."""
+    return call.key == "idempotency_key"
+
+
 def may_have_lost_its_outcome(history: History, call: Call) -> bool:
     """Tasks run at least once, so a run that met a crash or a cancellation may be repeated."""
     return all(run.is_disturbed for run in history.runs if run.call == call and run.has_succeeded)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 import attrs
@@ -23,6 +23,7 @@ class Call:
     is_stubborn: bool = False  # The function ignores a cancellation.
     body: Chain | None = None
     way: Way = "returns"
+    not_before_s: int = 0  # The call's ``not_before``, counted from the start of the case.
 
     @property
     def is_deduplicated(self) -> bool:
@@ -36,6 +37,7 @@ class Call:
             self.key,
             self.is_shared and "shared",
             self.is_stubborn and "stubborn",
+            self.not_before_s and f"not before {self.not_before_s} s",
             self.body and f"{self.way} {self.body}",
         ]
 
@@ -95,6 +97,17 @@ def walk(expression: Expression | None) -> Iterator[Expression]:
     yield expression
     for child in children:
         yield from walk(child)
+
+
+def map_calls(change: Callable[[Call], Call], chain: Chain) -> Chain:
+    """Return a chain in which every call has been changed, except the error handlers."""
+
+    def map_work(work: Call | Group) -> Call | Group:
+        if isinstance(work, Group):
+            return attrs.evolve(work, members=tuple(map_calls(change, member) for member in work.members))
+        return change(attrs.evolve(work, body=work.body and map_calls(change, work.body)))
+
+    return Chain(tuple(attrs.evolve(step, work=map_work(step.work)) for step in chain.steps))
 
 
 def calls_in(expression: Expression | None) -> list[Call]:

@@ -36,6 +36,8 @@ class Oracle:
 
     def check_start(self, call: Call, argument: object) -> None:
         history, name = self._history, call.name
+        if history.now() < call.not_before_s:
+            self.report("early part", f"{name} started {call.not_before_s - history.now():.1f} s before its time")
         if exceptions.is_needed_by_another_caller(history, call):
             return
         role = "handler" if name in history.handlers else "part"

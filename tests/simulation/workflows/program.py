@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from typing import Any
 
 import trio
@@ -39,8 +40,8 @@ Value = Item | list[Item | list[Item | list[Item]]]
 
 
 class Program:
-    def __init__(self, case: Case, history: History, oracle: Oracle) -> None:
-        self._history, self._oracle = history, oracle
+    def __init__(self, case: Case, history: History, oracle: Oracle, start: datetime) -> None:
+        self._history, self._oracle, self._start = history, oracle, start
         self._failures = Counter[str]()
         self._is_rival_running = False
         self.is_queue_limited = False
@@ -114,7 +115,8 @@ class Program:
             self._part if call.body is None else self._plain_parent if call.way == "returns" else self._durable_parent
         )
         key = {call.key: ORDER_KEY if call.key == "order_key" else call.name} if call.key else {}
-        return task.options(tags=[call.name], **key)
+        start = {"not_before": self._start + timedelta(seconds=call.not_before_s)} if call.not_before_s else {}
+        return task.options(tags=[call.name], **key, **start)
 
     def _prepare(self, work: Call | Group) -> Workflow[Any]:
         if isinstance(work, Group):

@@ -64,7 +64,7 @@ class _Scenario(ClientMiddleware):
         start = broker.now
         self._history = History(case, lambda: (broker.now - start).total_seconds(), self._list_stopping)
         self._oracle = Oracle(self._history)
-        self._program = Program(case, self._history, self._oracle)
+        self._program = Program(case, self._history, self._oracle, start)
         self._bystanders = Bystanders(self._program, self._history, self._oracle)
         self._tasks_from_parents = self._crashes = 0
 

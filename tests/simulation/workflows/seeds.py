@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from textwrap import indent
 
 from tests.simulation.workflows.cases import Case, generate
@@ -9,9 +10,9 @@ from tests.simulation.workflows.scenario import Report, play
 from tests.simulation.workflows.shrinking import shrink
 
 
-def check(seed: int) -> None:
+def check(seed: int, generator: Callable[[int], Case] = generate) -> None:
     """Raise ``AssertionError`` with a minimal case if the seed's case violates a rule."""
-    case = generate(seed)
+    case = generator(seed)
     report = play(case)
     if report.violation:
         raise AssertionError(explain(seed, case, report))

@@ -2,13 +2,14 @@
 
 import pytest
 
-from tests.simulation.workflows.cases import Action, Case
+from tests.simulation.workflows.cases import Action, Case, generate_basic
 from tests.simulation.workflows.evaluation import Evaluation, Outcome
 from tests.simulation.workflows.expressions import Call, Chain, Group, Step, chain_of
 from tests.simulation.workflows.scenario import play
 from tests.simulation.workflows.seeds import check
 from tests.simulation.workflows.shrinking import shrink
 from tq import WorkflowHandle
+from tq.statemachine.tasks import start_times, stopping_holders
 
 SEEDS_PER_TEST = 10
 
@@ -38,7 +39,7 @@ def test_random_workflows_behave_like_plain_python(first_seed):
     ],
 )
 def test_rare_cases(seed):
-    check(seed)
+    check(seed, generate_basic)
 
 
 @pytest.mark.parametrize(
@@ -59,6 +60,25 @@ def test_evaluation_applies_the_failure_policy(policy, result):
 def test_oracle_detects_a_method_that_does_nothing(monkeypatch, method, case, kind):
     assert play(case).violation is None
     monkeypatch.setattr(WorkflowHandle, method, lambda self: None)
+    assert play(case).violation.kind == kind
+
+
+@pytest.mark.parametrize(
+    ("rule", "call", "verb", "kind"),
+    [
+        ((start_times, "remaining_ms"), Call("a", not_before_s=9), "retry", "early part"),
+        (
+            (stopping_holders, "release_key"),
+            Call("a", seconds=3, key="unique", is_shared=True, is_stubborn=True),
+            "submit a second workflow",
+            "lost submission",
+        ),
+    ],
+)
+def test_oracle_detects_a_missing_rule_after_a_cancellation(monkeypatch, rule, call, verb, kind):
+    case = Case(chain_of(call), (Action("cancel", 0.3), Action(verb)))
+    assert play(case).violation is None
+    monkeypatch.setattr(*rule, lambda *_: 0)
     assert play(case).violation.kind == kind
 
 

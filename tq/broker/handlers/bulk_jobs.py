@@ -68,10 +68,9 @@ class JobHandlers:
         )
 
     def _present(self, requester: Requester, job: Any) -> Any:
-        """Return one job's status for the caller, with the number of second holders of unique keys that it started."""
+        """Return one job's status for the caller, with the counts for a retry's warnings."""
         status = _redact_job(requester, job)
-        count = self._replica.machine.second_holders.by_job.get(status["operation"])
-        return status if count is None else {**status, "shared_keys": count}
+        return {**status, **self._replica.machine.retry_warnings.by_job.get(status["operation"], {})}
 
     def propose_job(
         self,

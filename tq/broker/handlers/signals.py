@@ -91,7 +91,7 @@ class SignalHandlers:
         if requester.principal.queues.is_unrestricted:
             return ""
         txn = self._replica.txn
-        id = signals.find_receiver(txn, address, self._replica.log_time.now_ms())
+        id = signals.find_receiver(txn, address, self._replica.log_time.now_ms(), may_start=spec is not None)
         if id is None and spec is not None:  # The receiver does not exist yet, and will be created in this queue.
             return spec.queue
         if isinstance(address, bytes):  # The address is a task ID.

@@ -29,6 +29,7 @@ from tq.statemachine import commands
 from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import queries, workflow_view
+from tq.statemachine.views.nested_tasks import count_never_due
 from tq.statemachine.workflows import lookup, mirrors, records
 from tq.statemachine.workflows.records import Part
 
@@ -104,9 +105,15 @@ class WorkflowHandlers:
             self._check_available(requester, message.owner[0])
             self._check_parts(requester, message.owner[0], [message.id])
         operation = queue_filter.scope_operation_id(requester, message.operation)
-        respond = make_responder(
-            requester, message.rid, lambda result, index: m.RetryWorkflowReply(message.rid, index, *result)
-        )
+
+        def reply(result: Any, index: int) -> m.Message:
+            cursor, stopping, has_restarted = result
+            never_due, due_ms = 0, self._replica.machine.time_ms + message.delay_ms
+            if message.reports_never_due and cursor is None:
+                never_due = count_never_due(self._replica.txn, [message.id], due_ms)
+            return m.RetryWorkflowReply(message.rid, index, cursor, stopping, has_restarted, never_due or None)
+
+        respond = make_responder(requester, message.rid, reply)
 
         def respond_redacted(result: Any, index: int) -> None:
             if isinstance(result, InvalidState):  # It can name a hidden dependency.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import attrs
@@ -14,6 +15,7 @@ from tq.cli.options import filters
 from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
 from tq.cli.output import render
 from tq.cli.output.changes import print_result_rows
+from tq.errors import NotFound
 from tq.model.enums import FINAL_STATE_NAMES, FINAL_STATES, STATE_GROUPS
 
 if TYPE_CHECKING:
@@ -141,6 +143,10 @@ class _CancelCommand(BulkCommand):
         for row in rows:
             if self.wait_s is not None and row["state"] == "cancelling":
                 row["state"] = self.client.wait(row["id"], self.wait_s).state
+            if self.wait_s is not None and row["state"] == "cancelled":
+                with suppress(NotFound):  # A task can be purged as soon as it has finished.
+                    while predecessor := self.client.explain(row["id"]).facts.get("predecessor"):
+                        self.client.wait(predecessor, self.wait_s)
         try:
             print_result_rows(self.env, self.output, rows)
         finally:  # One rejected ID ends the command, but the other tasks were cancelled.

@@ -17,7 +17,7 @@ from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import DryRun, Job
 from tq.client.operations import legacy_jobs
 from tq.client.operations.base import BaseOperations
-from tq.client.operations.shared_keys import warn_shared_keys
+from tq.client.operations.retry_warnings import warn_never_due, warn_shared_keys
 from tq.client.validation import Moment, absolute_ms, check_integer, check_text, duration_ms
 from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
 from tq.model.enums import JOB_OPERATIONS
@@ -293,6 +293,8 @@ class BulkOperations(BaseOperations):
             if job.finished:
                 if job.shared_keys:
                     warn_shared_keys(job.shared_keys)
+                if job.never_due:
+                    warn_never_due(job.never_due)
                 return job
             if deadline_ms is not None and self.clock.monotonic_ms() + pause_ms >= deadline_ms:
                 raise WaitTimeout(

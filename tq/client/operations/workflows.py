@@ -16,10 +16,12 @@ from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import TaskInfo
 from tq.client.operations.groups import GroupInfo, GroupOperations
+from tq.client.operations.retry_warnings import warn_never_due
 from tq.client.operations.session import HeldTask, id_and_fence
 from tq.client.validation import check_bool, duration_ms
 from tq.errors import InvalidState, NotFound, PermissionDenied, Unsupported, WaitTimeout
-from tq.model.enums import STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
+from tq.model.explain_facts import PREDECESSORS_FEATURE
 from tq.model.workflow_parts import PartRole
 from tq.protocol import messages as m
 from tq.util.seconds import Seconds
@@ -121,7 +123,9 @@ class WorkflowOperations(GroupOperations):
         reply = yield from self._send_to_recorder(lambda rid: m.CancelWorkflow(rid, raw, grace_ms), timeout)
         expect_reply(reply, m.CancelWorkflowReply)
         try:
-            info = yield from (self._read(raw, timeout) if wait is None else self.wait(raw, wait))
+            if wait is not None:
+                return (yield from self._wait_after_cancellation(raw, "cancelling", wait, timeout))
+            info = yield from self._read(raw, timeout)
         except NotFound:  # The last step was never submitted, or has been purged since.
             return "cancelled"
         except PermissionDenied:  # The key may cancel tasks, but not read them.
@@ -153,11 +157,17 @@ class WorkflowOperations(GroupOperations):
         owner = None if by is None else list(id_and_fence(by))
         if owner is None:  # A key that may not read the new state must fail before it changes anything.
             yield from self._read(raw, timeout)
-        cursor, has_restarted = None, False
+        cursor, has_restarted, reports_never_due = None, False, delay_ms > 0
         while True:  # Each slice passes some parts, or follows the end of a task that was stopping.
-            fields = self.new_id(), raw, delay_ms, cursor, owner
+            fields = self.new_id(), raw, delay_ms, cursor, owner, reports_never_due
             request = bind_request(fields, lambda rid, values: m.RetryWorkflow(rid, *values))
-            reply = expect_reply((yield from self._send_to_recorder(request, timeout)), m.RetryWorkflowReply)
+            try:
+                reply = expect_reply((yield from self._send_to_recorder(request, timeout)), m.RetryWorkflowReply)
+            except Unsupported:
+                if not reports_never_due:
+                    raise
+                reports_never_due = False  # Brokers before 0.11.0 reject this field.
+                continue
             cursor, has_restarted = reply.cursor, has_restarted or reply.has_restarted
             if cursor is None:
                 break
@@ -168,7 +178,30 @@ class WorkflowOperations(GroupOperations):
         state = (yield from self._read(raw, timeout)).state
         if not has_restarted:
             raise InvalidState(f"cannot retry workflow {to_text(raw)}: it is {state}, and has no step to retry")
+        if reply.never_due:
+            warn_never_due(reply.never_due)
         return state
+
+    def _wait_after_cancellation(self, id: bytes, state: str, wait: Seconds, timeout: Seconds | None) -> Operation[str]:
+        """Wait for a cancelled task or group, and for the stopping tasks that it was to replace. Return its state."""
+        end_ms = self.deadline_ms(wait)
+        if state not in FINAL_STATE_NAMES:
+            state = (yield from self.wait(id, wait)).state
+        while state == "cancelled" and (predecessor := (yield from self._find_predecessor(id, timeout))):
+            with suppress(NotFound):
+                yield from self.wait(predecessor, max(0, end_ms - self.clock.monotonic_ms()) / 1000)
+        return state
+
+    def _find_predecessor(self, id: bytes, timeout: Seconds | None) -> Operation[bytes | None]:
+        if self.core.hello is not None and PREDECESSORS_FEATURE not in self.core.hello.features:
+            return None
+        try:
+            reply = yield from self.request(
+                lambda rid: m.ExplainTask(rid, id, self.read_index()), m.ExplainReply, timeout
+            )
+        except NotFound:  # The task has been purged since its cancellation.
+            return None
+        return reply.facts.get("predecessor")
 
     def _wait_until_stopped(self, id: bytes) -> Operation[None]:
         try:

@@ -30,7 +30,7 @@ from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, RunAgain
 from tq.statemachine.durable import step_copy, step_log, undo
-from tq.statemachine.tasks import retry_purge
+from tq.statemachine.tasks import retry_purge, stopping_holders
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import original_content_hash
 from tq.statemachine.tasks.submit import submit_unchanged
@@ -70,7 +70,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
     # The successor was submitted with a tiny delay, so that it was not queued before it had its step records.
-    if successor.state is State.SCHEDULED:
+    if successor.state is State.SCHEDULED and not stopping_holders.find_predecessor(ctx.txn, successor):
         to_pending(ctx, successor, Event.DUE)
     retry_purge.save_response(ctx, successor.id, Op.RUN_AGAIN, int(successor.state))
     return int(successor.state)

@@ -26,7 +26,7 @@ from tq.statemachine.commands import Op, Signal, Submit
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.mailbox import Message
 from tq.statemachine.log_formats import SIGNAL_START_FORMAT, SIGNALS_FORMAT
-from tq.statemachine.tasks import retry_purge, unique_ttl
+from tq.statemachine.tasks import retry_purge, stopping_holders, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.submit import submit
@@ -59,7 +59,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
             if isinstance(earlier_response, TqError)
             else _repeat_response(content_hash, *earlier_response)
         )
-    id = find_receiver(ctx.txn, address, ctx.time_ms)
+    id = find_receiver(ctx.txn, address, ctx.time_ms, may_start=spec is not None)
     start_spec = command.to if spec is not None and isinstance(command.to, bytes) else None
     has_started = id is None and start_spec is not None
     task: Task | TqError
@@ -107,10 +107,11 @@ def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
     return spec.unique[0], spec
 
 
-def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | None:
+def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int, *, may_start: bool) -> bytes | None:
     """Return the ID of a signal's receiver. ``address`` is either that ID or a task's unique (deduplication) key.
 
-    Returns None if no task currently has the key.
+    Returns None if no task currently has the key. A cancelled task that is still stopping receives the signal only if
+    it has no successor, and the signal cannot start one (``may_start``).
     """
     if isinstance(address, bytes):
         return address
@@ -120,7 +121,8 @@ def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | No
         key, _value = rows[0]
         return key[keys.UNIQUE_HOLDER_ID]
     # Keys that are reserved for a fixed time, rather than while their task is unfinished, are stored separately.
-    return unique_ttl.find_holder(txn, address, now_ms)
+    holder = unique_ttl.find_holder(txn, address, now_ms)
+    return holder if holder or may_start else stopping_holders.find(txn, keys.hash_key(address))
 
 
 def no_holder_error(key: str) -> NotFound:
@@ -151,7 +153,9 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
         return
     start_spec = messages[0].start or b""
     key, _spec = parse_receiver(start_spec)
-    holder_id = find_receiver(ctx.txn, key, ctx.time_ms) if ctx.state_format >= SIGNAL_START_FORMAT else None
+    holder_id = (
+        find_receiver(ctx.txn, key, ctx.time_ms, may_start=True) if ctx.state_format >= SIGNAL_START_FORMAT else None
+    )
     receiver: Task | TqError | None
     if holder_id is None:
         receiver = _start(ctx, start_spec)

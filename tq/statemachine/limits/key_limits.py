@@ -66,7 +66,7 @@ from tq.statemachine.limits.key_limit_record import (
     read_limit,
 )
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
-from tq.statemachine.log_formats import FAIR_LIMITS_FORMAT
+from tq.statemachine.log_formats import FAIR_LIMITS_FORMAT, STOPPING_HOLDERS_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
 from tq.statemachine.workflows import inputs, parked_work
@@ -180,7 +180,11 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
     """
     limit_ids = _task_limits(task)
     lane_key, position = ready_key_parts(ctx, task)
-    if limit_ids.order_position != NO_POSITION:
+    # A task that has waited for its predecessor (``stopping_holders.py``) has a position, but need not be the first.
+    may_have_waited = (
+        task.flags & t.HAS_UNIQUE and limit_ids.is_in_order_queue and ctx.state_format >= STOPPING_HOLDERS_FORMAT
+    )
+    if limit_ids.order_position != NO_POSITION and not may_have_waited:
         task.limit_status = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
     # The concurrency or rate that a submission specified is deleted once its key has been idle for a while. That may
@@ -191,7 +195,12 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
             _configure(ctx, limit, concurrency=spec.concurrency_key[1])
         if spec.rate_key is not None and not (limit := _load_limit(ctx, limit_ids.rate)).rate:
             _configure(ctx, limit, rate=spec.rate_key[1])
-    task.limits, task.limit_status = _enqueue_first_time(ctx, task.id, limit_ids, lane_key, position)
+    if not may_have_waited:
+        task.limits, task.limit_status = _enqueue_first_time(ctx, task.id, limit_ids, lane_key, position)
+    elif has_order_turn(ctx.txn, task):
+        task.limit_status = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
+    else:
+        task.limit_status = ORDER_BLOCKED
 
 
 def _enqueue_first_time(
@@ -221,7 +230,7 @@ def has_order_key(task: Task) -> bool:
 
 
 def join_order(ctx: ApplyContext, task: Task) -> None:
-    """Put a retried task that does not become pending in line for its order key, if it has one."""
+    """Give a task that is due, but cannot become pending yet, its position under its order key, if it has one."""
     if task.limits is not None and has_order_key(task) and not task.limits.is_in_order_queue:
         task.limits = task.limits._replace(order_position=keys.POSITION.pack(*ctx.next_position()))
         ctx.txn.put(Table.KEYS, keys.limit_order(task.limits.order, task.limits.order_position), task.id)

@@ -147,6 +147,10 @@ def _delete_dangling_rows(txn: Txn, headless: set[bytes]) -> None:
         if any(txn.get(table, value[: limits.ID_BYTES]) is None for table in (Table.TASKS, Table.SPECS)):
             txn.delete(Table.KEYS, key)
     _delete_where(txn, Table.KEYS, lambda key, _: key.startswith((keys.COUNTED, keys.unique_prefix(b""))))
+    for key, _ in scan(txn, Table.KEYS, keys.stopping_holder()):
+        header = txn.get(Table.TASKS, key[keys.UNIQUE_HOLDER_ID])
+        if header is None or not t.flags_of(header) & t.CANCELLING:
+            txn.delete(Table.KEYS, key)
     for table in (Table.READY, Table.HELD, Table.COUNTS):
         delete_prefix(txn, table, b"")
 
@@ -215,7 +219,7 @@ def _rebuild_indexes(txn: Txn) -> None:
         for kind, time_ms in _list_timers(txn, task).items():
             if time_ms:
                 add_if_missing(txn, Table.TIMERS, keys.timer(kind, time_ms, task.id))
-        if holds_unique_key(task):
+        if holds_unique_key(task) and txn.get(Table.KEYS, keys.stopping_holder(task.unique_hash, task.id)) is None:
             txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
         if task.state is State.PENDING and not (task.flags & t.LIMITED and task.limit_status):
             queue, lane = inputs.queue_and_lane(txn, task)

@@ -38,6 +38,7 @@ from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_ta
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.views.filters import Filter, Matcher, SearchPosition, redact_payload
+from tq.statemachine.views.nested_tasks import is_never_due
 from tq.statemachine.workflows import dependency_edges, inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -390,8 +391,10 @@ def _retry_or_purge_slice(ctx: ApplyContext, job_id: bytes, job: BulkJob, matche
                 continue
             if job.verb == JOB_RETRY:
                 if find_other_key_holder(ctx.txn, task) is not None:
-                    ctx.second_holders.add(job_id)
-                retry_task(ctx, task, job.delay_ms)
+                    ctx.retry_warnings.add(job_id, "shared_keys")
+                retry_task(ctx, task, job.delay_ms, is_selected=True)
+                if is_never_due(task, ctx.time_ms + job.delay_ms):
+                    ctx.retry_warnings.add(job_id, "never_due")
             else:
                 purge_task(ctx, task)
             job.done += 1

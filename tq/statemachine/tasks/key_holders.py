@@ -17,7 +17,6 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 SCANNED_KEYS_MAX: Final = 50_000
-COUNTED_JOBS_MAX: Final = 100
 
 
 def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:
@@ -49,18 +48,3 @@ def scan_shared_keys(txn: ReadTxn) -> Iterator[tuple[Task, Task] | None]:
                 yield one, other
                 continue
         yield None
-
-
-class SecondHolders:
-    """How many second holders each recent bulk retry has started, for the warning to its caller.
-
-    The counts are kept in memory, so that they need no log format. No command may depend on them.
-    """
-
-    def __init__(self) -> None:
-        self.by_job: dict[bytes, int] = {}
-
-    def add(self, job_id: bytes) -> None:
-        self.by_job[job_id] = self.by_job.get(job_id, 0) + 1
-        if len(self.by_job) > COUNTED_JOBS_MAX:
-            del self.by_job[next(iter(self.by_job))]

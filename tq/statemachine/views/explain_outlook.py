@@ -7,8 +7,10 @@ from tq.model.enums import Reason, State
 from tq.model.explain_facts import WireFacts
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.stored_text import VisibilityCheck
+from tq.statemachine.tasks import stopping_holders
 from tq.statemachine.tasks.key_holders import find_other_key_holder
 from tq.statemachine.tasks.task import Task
+from tq.statemachine.views.nested_tasks import find_stopping_predecessor
 from tq.store.txn import ReadTxn
 
 
@@ -38,6 +40,28 @@ def explain_held_key(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: Vis
     facts["is_key_held"] = True
     name = f"task {holder.hex()}" if is_visible is None or is_visible(holder) else "another task"
     return f"; {name} now holds its unique key, so a retry would run alongside that task"
+
+
+def explain_successor(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Return a sentence if a scheduled task is waiting only for its predecessor, or an empty string."""
+    predecessor = stopping_holders.find_predecessor(txn, task)
+    if predecessor is None or task.due_ms > now_ms + stopping_holders.POLL_MS:
+        return ""
+    facts["due_in_ms"] = max(0, task.due_ms - now_ms)
+    return f"scheduled: {_describe_predecessor(predecessor, facts, is_visible)}; this task starts afterwards"
+
+
+def explain_cancelled_successor(txn: ReadTxn, id: bytes, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Return a clause if a cancelled task or group was to replace a task that is still stopping, or an empty string."""
+    predecessor = find_stopping_predecessor(txn, id) if facts["state"] == "cancelled" else None
+    return "" if predecessor is None else f"; {_describe_predecessor(predecessor, facts, is_visible)}"
+
+
+def _describe_predecessor(id: bytes, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    name = "another task"
+    if is_visible is None or is_visible(id):
+        facts["predecessor"], name = id, f"task {id.hex()}"
+    return f"{name} had the same unique key, and is still stopping after its cancellation"
 
 
 def needs_worker_later(task: Task) -> bool:

@@ -19,6 +19,7 @@ from tq.model.task_spec import ON_SUCCESS
 from tq.model.workflow_parts import RetryCursor
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
+from tq.statemachine.log_formats import CANCELLED_HANDLERS_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, save
 from tq.statemachine.workflows import (
@@ -61,6 +62,7 @@ def advance(
     if cancel_request.read_oldest(ctx.txn) is not None:  # A cancellation may not have reached all parts yet.
         ctx.has_workflow_work = True
         return Progress(cursor)
+    is_first_restart = not cursor.is_restarting
     if not cursor.is_restarting:
         cursor, stopping = _examine(ctx, workflow, cursor.number)
         if not cursor.is_restarting:
@@ -69,13 +71,29 @@ def advance(
         records.write(ctx.txn, workflow._replace(cancellation=Cancellation.NONE))
     parts, has_restarted = records.read_parts_from(ctx.txn, workflow.id, cursor.number, SLICE_PARTS), False
     cost = max(1, limits.GROUP_WORK_COST * len(parts))
+    # Only a slice that has all of the remaining parts can tell that no step was cancelled.
+    withdrawn = _find_withdrawn_handlers(ctx, workflow, parts) if is_first_restart and len(parts) < SLICE_PARTS else []
     for part in parts:
-        has_restarted |= restart_part(ctx, workflow, part, delay_ms, retry)
+        has_restarted |= part not in withdrawn and restart_part(ctx, workflow, part, delay_ms, retry)
         if ctx.is_read_budget_spent or part is parts[-1]:
             is_complete = part is parts[-1] and len(parts) < SLICE_PARTS
             rest = None if is_complete else RetryCursor(is_restarting=True, number=part.number + 1)
             return Progress(rest, None, has_restarted, cost)
     return Progress(None)
+
+
+def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[Part]) -> list[Part]:
+    """Return the cancelled error handlers, unless the workflow or one of its steps was cancelled too."""
+    if workflow.cancellation or ctx.state_format < CANCELLED_HANDLERS_FORMAT:
+        return []
+    cancelled = [part for part in parts if is_cancelled(ctx, part.id)]
+    return cancelled if all(part.is_error_handler for part in cancelled) else []
+
+
+def is_cancelled(ctx: ApplyContext, id: bytes) -> bool:
+    """Return whether a task or group is cancelled. A group's members may still be stopping."""
+    item = load(ctx, id) or group.load(ctx, id)
+    return item is not None and (item.state is State.CANCELLED if isinstance(item, Task) else item.is_cancelled)
 
 
 def _examine(ctx: ApplyContext, workflow: Workflow, below: int) -> tuple[RetryCursor, bytes | None]:

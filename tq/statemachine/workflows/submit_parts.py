@@ -14,6 +14,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SubmitChildren, SubmitParts
 from tq.statemachine.durable import references
 from tq.statemachine.durable.children import submit_children
+from tq.statemachine.log_formats import STOPPING_HOLDERS_FORMAT
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -67,6 +68,8 @@ def validate_owner(ctx: ApplyContext, lease: list[Any]) -> StaleFence | None:
 
 def _wait_for_unique_keys(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Backpressure | None:
     """Return an error while a part of a cancelled workflow holds a step's unique key, which it is about to release."""
+    if ctx.state_format >= STOPPING_HOLDERS_FORMAT:  # The step itself waits instead.
+        return None
     steps = [command.specs[position] for position, _role in batch.parts if position < len(command.specs)]
     for spec in parse_valid(steps).values():
         holder_id = queries.unique_holder(ctx.txn, spec, ctx.time_ms)
@@ -125,8 +128,7 @@ def _reopen_nested_groups(ctx: ApplyContext, command: SubmitParts, workflow_id: 
 
 
 def _is_cancelled_part(ctx: ApplyContext, workflow: Workflow, id: bytes) -> bool:
-    part = (load(ctx, id) or group.load(ctx, id)) if records.is_own_part(ctx.txn, workflow.id, id) else None
-    return part is not None and (part.state is State.CANCELLED if isinstance(part, Task) else part.is_cancelled)
+    return records.is_own_part(ctx.txn, workflow.id, id) and retry_parts.is_cancelled(ctx, id)
 
 
 def _find_original(ctx: ApplyContext, spec: Spec) -> Task | None:

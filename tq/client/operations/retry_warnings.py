@@ -1,4 +1,4 @@
-"""Warns the caller of a retry that has given a unique key a second holder."""
+"""Warns the caller of a retry about consequences that it may not intend."""
 
 from __future__ import annotations
 
@@ -14,4 +14,13 @@ def warn_shared_keys(count: int, example: str = "") -> None:
         "reaches only one. If that is not intended, cancel one of them. `%s` shows them.",
         pluralize(count, "task"),
         command("tq explain {}", example) if count == 1 and example else "tq list --state live --unique-key held",
+    )
+
+
+def warn_never_due(count: int) -> None:
+    """Log that the time limits of ``count`` retried tasks end during the retry's delay."""
+    get_submission_logger("tq.client").warning(
+        "tq: retried %s whose `expires_in` or `deadline` ends before the delay does. Such a task does not run. Cancel "
+        "it, and retry it with a shorter delay.",
+        pluralize(count, "task"),
     )

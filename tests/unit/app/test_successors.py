@@ -1,0 +1,117 @@
+"""A submission whose unique key belonged to a cancelled task that is still stopping."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.app.shop import Shop
+from tq import InvalidState, Unique, WaitTimeout, group, step
+
+
+def start_and_cancel(shop, workflow):
+    handle = workflow.submit()
+    shop.advance(1)
+    handle.cancel()
+    return handle
+
+
+@pytest.mark.parametrize("options", [{}, {"delay": 1}, {"expires_in": 1}, {"deadline": 6}, {"order_key": "o"}], ids=str)
+def test_successor_starts_when_its_predecessor_has_stopped(options):
+    with Shop().running() as shop:
+        old = start_and_cancel(shop, shop.call("old", unique="k"))
+        new = shop.call("new", unique="k", **options).submit()
+        assert shop.call("duplicate", unique="k").submit().id == new.id
+        shop.advance(2)
+        assert new.explain().facts["predecessor"] == old.id
+        assert new.result() == "new"
+        assert 0 <= shop.started_s["new"] - shop.stopped_s["old"] < 0.5
+
+
+def test_successor_waits_at_most_for_the_grace_period():
+    with Shop().running() as shop:
+        start_and_cancel(shop, shop.call("old", stop_s=14, unique="k"))
+        assert shop.call("new", unique="k").result() == "new"
+        assert 11 <= shop.started_s["new"] < 11.5
+
+
+def test_successor_keeps_its_position_under_an_order_key():
+    with Shop().running() as shop:
+        start_and_cancel(shop, shop.call("old", unique="k"))
+        for name, unique in [("first", None), ("second", "k"), ("third", None)]:
+            shop.call(name, unique=unique, order_key="o").submit()
+        shop.broker.run_until_done()
+        assert shop.started_s == pytest.approx({"old": 0, "first": 1, "second": 6, "third": 11}, abs=0.5)
+
+
+@pytest.mark.parametrize("edition", [2026, 2027])
+@pytest.mark.parametrize("is_group", [False, True])
+def test_returned_workflow_waits_without_using_its_tasks_timeout(edition, is_group):
+    shop = Shop(edition)
+    call = shop.call("a", unique="k")
+    parent = shop.returns(lambda: group([call], failed="skip") if is_group else call, timeout=1)
+    with shop.running():
+        start_and_cancel(shop, parent.task())
+        assert parent.submit().result() == (["a"] if is_group else "a")
+        assert shop.started_s["a"] >= shop.stopped_s["a"]
+
+
+@pytest.mark.parametrize("key", [{"idempotency_key": "k"}, {"unique": Unique("k", seconds=60)}], ids=str)
+def test_other_keys_keep_referring_to_the_cancelled_task(key):
+    with Shop().running() as shop:
+        old = start_and_cancel(shop, shop.call("a", **key))
+        assert shop.call("a", **key).submit().id == old.id
+
+
+@pytest.mark.parametrize("is_by_id", [False, True])
+@pytest.mark.parametrize("is_group", [False, True])
+def test_cancelling_a_successor_waits_for_its_predecessor(is_group, is_by_id):
+    with Shop().running() as shop:
+        start_and_cancel(shop, shop.call("old", unique="k"))
+        call = shop.call("new", unique="k")
+        handle = (group([call]) if is_group else call).submit()
+        handle = shop.app.workflow(handle.id) if is_by_id else handle
+        with pytest.raises(WaitTimeout):
+            handle.cancel(wait=1)
+        assert handle.cancel(wait=60) == "cancelled"
+        assert list(shop.started_s) == list(shop.stopped_s) == ["old"]
+
+
+def test_update_neither_ends_a_successors_wait_nor_blocks_its_order_key():
+    with Shop().running() as shop:
+        start_and_cancel(shop, shop.call("old", unique="k"))
+        new = shop.call("new", unique="k", order_key="o").submit()
+        with pytest.raises(InvalidState):
+            shop.client.update(new.id, delay=60)
+        assert shop.client.update(Unique("k"), delay=0) == "scheduled"
+        assert new.result() == "new"
+        assert 0 <= shop.started_s["new"] - shop.stopped_s["old"] < 0.5
+
+
+def test_signal_reaches_the_stopping_task_until_it_has_a_successor():
+    shop = Shop()
+    item = shop.app.signal("item", str)
+
+    @shop.app.durable_task(name="cart", unique="k", runtime="trio")
+    async def cart() -> list[str]:
+        await step(shop.work.function, name="open")("open", 3)
+        return [await item.areceive(), await item.areceive()]
+
+    with shop.running():
+        old = start_and_cancel(shop, cart.task())
+        assert item.send(Unique("k"), "a").id == old.id
+        new = item.send_with_start(cart.task(), "b")
+        item.send(Unique("k"), "c")
+        assert new.result() == ["b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("key", "pause_s", "warnings"), [("idempotency_key", 0, 1), ("idempotency_key", 4, 1), ("unique", 0, 0)]
+)
+def test_resubmitted_tolerant_group_warns_about_cancelled_members(caplog, key, pause_s, warnings):
+    with Shop().running() as shop:
+        workflow = group([shop.call(name, **{key: name}) for name in "ab"], failed="skip").then(shop.call("publish"))
+        start_and_cancel(shop, workflow)
+        shop.advance(pause_s)
+        caplog.clear()
+        workflow.submit()
+        assert [record.name for record in caplog.records] == ["tq.app"] * warnings

@@ -1,0 +1,53 @@
+"""Which cancelled error handlers a workflow's retry restores."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.app.shop import Shop
+from tq import group
+
+pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize(
+    ("cancelled", "retried"),
+    [
+        ("handler", "original"),
+        ("handler", "saved"),
+        ("handler", "parent"),
+        ("original", "saved"),
+        ("saved", "original"),
+        ("saved", "parent"),
+    ],
+)
+def test_handler_is_restored_only_if_the_workflow_was_cancelled(cancelled, retried, is_group):
+    shop = Shop()
+    shop.broken = {"ship"}
+    workflow = (group([shop.call("ship")]) if is_group else shop.call("ship")).on_failure(
+        shop.work.options(tags=["refund"]), "refund", 0
+    )
+    parent = shop.returns(lambda: workflow)
+    with shop.running():
+        handle = (parent if retried == "parent" else workflow).submit()
+        shop.advance(1)
+        handles = {"handler": shop.find("refund"), "saved": shop.app.workflow(handle.id)}
+        handles.get(cancelled, handle).cancel()
+        if cancelled == "handler":  # Otherwise, the retry meets a step that is still stopping.
+            shop.broker.run_until_done()
+        handles.get(retried, handle).retry()
+        shop.broker.run_until_done()
+        assert ("refund" in shop.started_s) == (cancelled != "handler")
+
+
+@pytest.mark.parametrize("is_by_id", [False, True])
+def test_handler_is_restored_if_the_workflow_was_cancelled_after_its_failure(is_by_id):
+    with Shop().running() as shop:
+        shop.broken = {"ship"}
+        handle = shop.call("ship").on_failure(shop.work.options(tags=["refund"], delay=60), "refund", 0).submit()
+        handle = shop.app.workflow(handle.id) if is_by_id else handle
+        shop.advance(10)
+        handle.cancel()
+        handle.retry()
+        assert shop.find("refund").result() == "refund"

@@ -1,0 +1,130 @@
+"""The start times and time limits of retried tasks."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.unit.app.shop import ONCE, WORK_S, Shop
+from tq import Debounce, TaskFailed, group
+
+pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
+
+DUE_S = 100
+SHAPES = {
+    "task": lambda shop, mail: mail,
+    "chain": lambda shop, mail: shop.call("draft").then(mail).then(shop.call("log")),
+    "before a group": lambda shop, mail: mail.then(group([shop.call("log")])),
+    "nested group": lambda shop, mail: group([group([mail])]),
+}
+
+
+def cancel_and_retry(shop, handle, **options):
+    shop.advance(WORK_S + 1)
+    handle.cancel(wait=60)
+    handle.retry(**options)
+    handle.result()
+
+
+@pytest.mark.parametrize("way", ["original handle", "saved ID", "returns", "awaits"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_part_keeps_its_not_before(shape, way):
+    def build():
+        return SHAPES[shape](shop, shop.call("mail", not_before=shop.at(DUE_S)))
+
+    shop = Shop()
+    parents = {"returns": shop.returns(build), "awaits": shop.awaits(build)}
+    with shop.running():
+        handle = (parents.get(way) or build()).submit()
+        cancel_and_retry(shop, shop.app.workflow(handle.id) if way == "saved ID" else handle)
+        assert DUE_S <= shop.started_s["mail"] < DUE_S + 1
+
+
+@pytest.mark.parametrize(
+    ("select", "delay", "start_s"),
+    [("task", 0, WORK_S + 1), ("group", 10, DUE_S), ("group", 200, WORK_S + 201)],
+)
+def test_only_a_tasks_own_retry_starts_it_early(select, delay, start_s):
+    with Shop().running() as shop:
+        handle = group([shop.call("mail", not_before=shop.at(DUE_S))]).submit()
+        cancel_and_retry(shop, shop.find("mail") if select == "task" else handle, delay=delay)
+        assert shop.started_s["mail"] == pytest.approx(start_s, abs=0.5)
+
+
+@pytest.mark.parametrize(
+    ("option", "updated_s"), [("not_before", 50), ("not_before", 150), ("delay", 50), ("unique", 150)]
+)
+def test_part_keeps_its_updated_time(option, updated_s):
+    with Shop().running() as shop:
+        values = {"not_before": shop.at(DUE_S), "delay": DUE_S, "unique": Debounce("k", seconds=DUE_S)}
+        handle = group([shop.call("mail", **{option: values[option]})]).submit()
+        shop.find("mail").update(delay=updated_s)
+        cancel_and_retry(shop, handle)
+        assert shop.started_s["mail"] == pytest.approx(updated_s, abs=0.5)
+
+
+def test_plain_tasks_workflow_skips_a_delay():
+    shop = Shop()
+    parent = shop.returns(lambda: shop.call("mail", delay=DUE_S))
+    with shop.running():
+        cancel_and_retry(shop, parent.submit())
+        assert shop.started_s["mail"] < DUE_S
+
+
+@pytest.mark.parametrize("shape", [*SHAPES, "keyed", "returned"])
+def test_durable_tasks_child_keeps_its_delay_after_a_failure(shape):
+    shop = Shop()
+    charge = shop.call("charge", delay=DUE_S)
+    children = {name: build(shop, charge) for name, build in SHAPES.items()} | {
+        "keyed": shop.call("charge", delay=DUE_S, idempotency_key="k"),
+        "returned": shop.returns(lambda: charge).task(),
+    }
+
+    @shop.app.durable_task(name="trial", retry=ONCE)
+    async def trial() -> None:
+        await asyncio.gather(shop.call("welcome", delay=3).aresult(), children[shape].aresult())
+
+    with shop.running():
+        shop.broken = {"welcome"}
+        handle = trial.submit()
+        with pytest.raises(TaskFailed):
+            handle.result()
+        assert shop.find("charge").status().state == "cancelled"
+        shop.broken = set()
+        handle.retry()
+        handle.result()
+        assert shop.started_s["charge"] == pytest.approx(DUE_S + WORK_S * (shape == "chain"), abs=0.5)
+
+
+RETRIES = {
+    "task": lambda shop, _handle: shop.find("mail").retry(delay=DUE_S),
+    "filter": lambda shop, _handle: shop.client.retry_where(tag="mail", delay=DUE_S),
+    "original handle": lambda _shop, handle: handle.retry(delay=DUE_S),
+    "saved ID": lambda shop, handle: shop.app.workflow(handle.id).retry(delay=DUE_S),
+}
+
+
+@pytest.mark.parametrize("retry", RETRIES)
+@pytest.mark.parametrize(
+    ("limit", "state"), [({}, "completed"), ({"expires_in": 20}, "expired"), ({"deadline": 20}, "dead")], ids=str
+)
+def test_delayed_retry_extends_only_the_queues_expiry_and_otherwise_warns(caplog, retry, limit, state):
+    with Shop().running() as shop:
+        shop.client.set_queue("default", expires_in=30)
+        handle = group([shop.call("mail", delay=1, **limit)]).submit()
+        handle.cancel(wait=60)
+        RETRIES[retry](shop, handle)
+        assert sum(record.name == "tq.client" for record in caplog.records) == bool(limit)
+        shop.broker.run_until_done()
+        assert shop.find("mail").status().state == state
+
+
+def test_queues_expiry_outlasts_the_retry_of_a_step_that_was_still_waiting():
+    with Shop().running() as shop:
+        shop.client.set_queue("default", expires_in=30)
+        handle = shop.call("draft").then(shop.call("mail")).submit()
+        shop.find("mail").cancel()
+        shop.broker.run_until_done()
+        handle.retry(delay=DUE_S)
+        assert handle.result() == "mail"
