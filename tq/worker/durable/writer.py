@@ -113,9 +113,9 @@ class StepWriter:
                     f"{limits.STEP_LOG_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
                 )
             )
-            return
-        self._unsent.append((record, undo, has_progressed))
-        self._send()
+        else:
+            self._unsent.append((record, undo, has_progressed))
+        self._send()  # A prepended record must be sent in either case, because the run waits for it.
 
     def fail_attempt(self, failure: BaseException) -> None:
         """Fail the attempt with its first failure, but still send queued records. The caller must hold ``lock``."""

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tq import App, TaskFailed, first, history_size, limits, sleep, step
+from tq import App, Retry, TaskFailed, current, first, history_size, limits, patched, sleep, step
 from tq.testing import memory_broker
 from tq.worker.durable import writer
 
@@ -147,3 +147,62 @@ def test_task_wakes_for_a_child_that_its_suspension_cannot_list(broker, monkeypa
 
     broker.run(app)
     assert job.submit().result(timeout=300) == "unlisted"
+
+
+RECORD_KINDS = [
+    "result",
+    "tried result",
+    "error",
+    "undo",
+    "value",
+    "child",
+    "awaited",
+    "batch",
+    "signal",
+    "next run",
+    "tried error",
+    "patch",
+    "name",
+]
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["first", "later"])
+@pytest.mark.parametrize("bad", ["x" * 5000, object(), "\ud800"], ids=["oversized", "object", "surrogate"])
+@pytest.mark.parametrize("kind", RECORD_KINDS)
+def test_rejected_write_ends_the_task(broker, monkeypatch, kind, bad, is_first):
+    monkeypatch.setattr(limits, "STEP_LOG_ROW_BYTES_MAX", 900)
+    app, twice = App(edition=2027), Retry(max_attempts=2)
+    value, signal = app.value("value", str), app.signal("signal", str)
+    echo = app.task(name="echo")(lambda text: text)
+
+    def fail() -> None:
+        raise ValueError(bad)
+
+    writes = {
+        "result": step(lambda: bad, name="work"),
+        "tried result": step(lambda: bad, name="work", retry=twice),
+        "error": step(fail, name="work"),
+        "tried error": step(fail, name="work", retry=twice),
+        "undo": lambda: step(lambda text: None, key=1, undo=echo)(bad),
+        "value": lambda: value.set(bad),
+        "child": lambda: echo.submit(bad),
+        "awaited": lambda: echo.task(bad).result(),
+        "batch": lambda: echo.submit_many([(bad,)] * 60),
+        "signal": lambda: (signal.send(current().id, bad), signal.receive()),
+        "next run": lambda: job.continue_as_new(bad),
+        "patch": lambda: patched(bad),
+        "name": lambda: step(lambda: None, name=bad)(),
+    }
+
+    @app.durable_task(name="job", retry=Retry(max_attempts=1))
+    def job(state: str = "") -> None:
+        if not is_first:
+            step(lambda: None, name="prepare")()
+        if not state:
+            writes[kind]()
+        sleep(60)
+
+    broker.run(app)
+    handle = job.submit()
+    broker.advance(HOUR)
+    assert handle.status().state in (("dead",) if "result" in kind else ("dead", "completed"))
