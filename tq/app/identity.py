@@ -5,7 +5,7 @@ task's codec, which may produce different bytes for equal values. Dict order is 
 that equal their defaults. A function or an argument's class can therefore gain defaults while tasks are unfinished.
 
 ``durable/step_identity.py`` and ``durable/fingerprints.py`` derive the keys of a step history from this rule, and
-``duplicates.py`` applies it to deduplicated submissions.
+``duplicates.py`` applies it to deduplicated submissions. They choose the order of sets (``set_order.py``).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from datetime import tzinfo
-from functools import cached_property
 from typing import Any, Final, NamedTuple, Protocol
 
 from tq.app.arguments import Parameters
@@ -21,7 +20,9 @@ from tq.app.durable.default_fields import without_default_fields
 from tq.app.durable.serialization import encode
 from tq.app.durable.step_keys import dump_canonical_json
 from tq.app.serialization.codecs import JSON, Hints, JsonCodec
+from tq.app.serialization.set_order import SetOrder, current_set_order, ordering_sets
 from tq.errors import InvalidRequest
+from tq.worker.durable.branches import unrecorded_clock
 
 # Keys do not depend on these options, and never cause their warnings.
 JSON_CODEC: Final = JsonCodec(store_defaults=False, tag_unions=False)
@@ -57,6 +58,7 @@ class ArgumentRule:
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
+        self._defaults_by_order: dict[SetOrder, dict[str, Any]] = {}
 
     def identify(self, bound: Mapping[str, Any], hints: Hints | None) -> Identity:
         """Return the identity of the arguments ``bound``. Raises ``InvalidRequest`` if one has no JSON form.
@@ -86,9 +88,16 @@ class ArgumentRule:
         has_only_scalars = _SCALARS.issuperset(map(type, bound.values()))
         return not (has_only_scalars and self._signature.parameters.defaults.keys().isdisjoint(bound))
 
-    @cached_property
+    @property
     def _defaults(self) -> dict[str, Any]:
-        """The parameters' default values in their JSON form."""
+        """The parameters' default values in their JSON form, with the current order of sets."""
+        order = current_set_order()
+        if order not in self._defaults_by_order:
+            with ordering_sets(order), unrecorded_clock():  # Only a process's first call gets here.
+                self._defaults_by_order[order] = self._encode_defaults()
+        return self._defaults_by_order[order]
+
+    def _encode_defaults(self) -> dict[str, Any]:
         defaults = {}
         for name, value in self._signature.parameters.defaults.items():
             try:

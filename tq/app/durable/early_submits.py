@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from tq.app.durable.fingerprints import HistoryKeys, history_keys
+from tq.app.durable.sorted_keys import choose_key
 from tq.app.durable.step_keys import occurrence_key
 from tq.app.durable.submit_outcomes import pack_duplicates
 from tq.errors import InvalidRequest
@@ -43,5 +44,7 @@ def record_early_submissions(context: AttemptContext) -> None:
         key = occurrence_key(keys.key, step_log.count_call(keys.key, None))
         second_key, _old_keys = keys.number_fallbacks(step_log, key)
         extras: dict[str, Any] = {"second_key": second_key} if second_key else {}
+        if keys.sorted is not None:
+            extras["sorted_keys"] = choose_key(step_log, key, keys.sorted).sorted_keys
         record = step_record.encode_tasks(key, name, [item.raw_id for item in outcomes])
         step_log.append(record, duplicates=pack_duplicates(outcomes), **extras)

@@ -17,21 +17,24 @@ encoded without the options of ``JsonCodec`` for these hashes, so that those can
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tq.app.definition import TaskCall
 from tq.app.durable.history_secrets import get_secret, seal
+from tq.app.durable.sorted_keys import SortedKeys, compute_sorted
 from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_key
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, encode_coercing, standardize
 from tq.app.serialization.custom_codecs import guarded, is_default, may_differ_from_key_form
 from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, force_options
+from tq.app.serialization.set_order import SetOrder, ordering_sets
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
+from tq.worker.durable.branches import unrecorded_clock
 
 if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
@@ -48,6 +51,7 @@ class Fingerprint(NamedTuple):
         codecs: The custom codecs that encode the values, by task type or signal.
         is_repeatable: Whether a replay computes ``encoded`` again, because no codec is randomized.
         unsorted_values: For a batch, the hash that 0.4.0 stored before the arguments gained defaults.
+        sorted: If the values have a Pydantic model with a set, the result of ``compute_sorted``.
     """
 
     encoded: bytes
@@ -55,6 +59,7 @@ class Fingerprint(NamedTuple):
     codecs: dict[str, Codec]
     is_repeatable: bool
     unsorted_values: bytes = b""
+    sorted: tuple[Fingerprint, bool] | None = None
 
 
 class HistoryKeys(NamedTuple):
@@ -63,6 +68,7 @@ class HistoryKeys(NamedTuple):
     key: bytes
     sealed: bytes = b""
     unsealed: tuple[bytes, ...] = ()
+    sorted: SortedKeys | None = None
 
     def number_fallbacks(self, step_log: StepLog, numbered_key: bytes) -> tuple[bytes, tuple[bytes, ...]]:
         """Count the call, and return its second key and the keys under which earlier code may have recorded it."""
@@ -77,7 +83,18 @@ class HistoryKeys(NamedTuple):
 
 def history_keys(step_log: StepLog, fingerprint: Fingerprint) -> HistoryKeys:
     """Return the keys of a fingerprint. Raises ``InvalidRequest`` if no replay could recognize the call."""
-    encoded, values, codecs, is_repeatable, unsorted_values = fingerprint
+    keys = _seal_keys(step_log, fingerprint)
+    if fingerprint.sorted is None:
+        return keys
+    sorted_fingerprint, is_main = fingerprint.sorted
+    key, sealed, *_ = _seal_keys(step_log, sorted_fingerprint)
+    if fingerprint.codecs and sealed and sealed != key:  # A custom codec may write sets in its own way.
+        key, is_main = sealed, False
+    return keys._replace(sorted=SortedKeys(key, sealed, is_main))
+
+
+def _seal_keys(step_log: StepLog, fingerprint: Fingerprint) -> HistoryKeys:
+    encoded, values, codecs, is_repeatable, unsorted_values, _sorted = fingerprint
     if isinstance(values, InvalidRequest):
         if is_repeatable:
             return HistoryKeys(encoded)
@@ -101,6 +118,57 @@ class Fingerprinter:
     """Collects the parts of one submission or signal."""
 
     def __init__(self) -> None:
+        self._parts: list[Callable[[_Hasher], None]] = []
+
+    def add_key(self, key: bytes) -> None:
+        """Add a part that no codec encodes."""
+        self._parts.append(lambda hasher: hasher.add_key(key))
+
+    def add_call(self, call: TaskCall, payload: bytes | None = None, after: str = "") -> None:
+        """Add a task call. ``payload`` is its encoded arguments, if known. See ``task_key`` for ``after``."""
+        self._parts.append(lambda hasher: hasher.add_call(call, payload, after))
+
+    def add_signal(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
+        """Add the value of the signal ``name``, which ``codec`` has encoded as ``data``."""
+        self._parts.append(lambda hasher: hasher.add_signal(name, codec, value, hint, data))
+
+    def finish(self, combine: Combine) -> Fingerprint:
+        """Return the fingerprint. ``combine`` computes one hash from those of the parts."""
+
+        def compute(hasher: _Hasher) -> Fingerprint:
+            for add in self._parts:
+                add(hasher)
+            return hasher.finish(combine)
+
+        return _with_sorted(compute)
+
+    def finish_batch(self, calls: Sequence[TaskCall], payloads: list[bytes], name: str) -> Fingerprint:
+        """Return the fingerprint of a ``submit_many`` call of the task ``name``."""
+        return _with_sorted(lambda hasher: hasher.finish_batch(calls, payloads, name))
+
+
+def _with_sorted(compute: Callable[[_Hasher], Fingerprint]) -> Fingerprint:
+    """Compute a fingerprint, and add that with sorted sets if the values have any."""
+    with ordering_sets(SetOrder.UNCHANGED) as ordering:
+        fingerprint = compute(_Hasher(reuses_payloads=True))
+    if not ordering.has_sets:
+        return fingerprint
+
+    def recompute() -> Fingerprint:
+        return compute(_Hasher(reuses_payloads=False))
+
+    with unrecorded_clock():
+        unsorted = recompute()  # A payload with an idempotency key is already sorted.
+    return unsorted._replace(
+        sorted=compute_sorted(recompute, lambda each: each.encoded if each.is_repeatable else each.values)
+    )
+
+
+class _Hasher:
+    """Hashes the parts of a ``Fingerprinter`` with the current order of sets."""
+
+    def __init__(self, *, reuses_payloads: bool) -> None:
+        self._reuses_payloads = reuses_payloads
         self._encoded: list[bytes] = []
         self._values: list[bytes] = []
         self._error: InvalidRequest | None = None
@@ -108,12 +176,10 @@ class Fingerprinter:
         self._is_repeatable = True
 
     def add_key(self, key: bytes) -> None:
-        """Add a part that no codec encodes."""
         self._encoded.append(key)
         self._values.append(key)
 
-    def add_call(self, call: TaskCall, payload: bytes | None = None, after: str = "") -> None:
-        """Add a task call. ``payload`` is its encoded arguments, if known. See ``task_key`` for ``after``."""
+    def add_call(self, call: TaskCall, payload: bytes | None, after: str) -> None:
         name = call.definition.name
         payload, identity = self._identify_call(call, payload)
         key = task_key(name, payload, after)
@@ -121,8 +187,7 @@ class Fingerprinter:
         self._values.append(key if identity is None else task_key(name, to_bytes(identity.reduced), after))
 
     def add_signal(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
-        """Add the value of the signal ``name``, which ``codec`` has encoded as ``data``."""
-        data = _encode_for_key(codec, value, hint, data)
+        data = _encode_for_key(codec, value, hint, data if self._reuses_payloads else None)
         self._note_codec(f"signal {name}", codec, value, hint, data)
         self._encoded.append(task_key(name, data))
         try:
@@ -131,12 +196,10 @@ class Fingerprinter:
             self._error = error
 
     def finish(self, combine: Combine) -> Fingerprint:
-        """Return the fingerprint. ``combine`` computes one hash from those of the parts."""
         values = self._error or combine(self._values)
         return Fingerprint(combine(self._encoded), values, self._codecs, self._is_repeatable)
 
     def finish_batch(self, calls: Iterable[TaskCall], payloads: list[bytes], name: str) -> Fingerprint:
-        """Return the fingerprint of a ``submit_many`` call of the task ``name``."""
         encoded_forms, sorted_forms, unsorted_forms = [], [], []
         for call, sent_payload in zip(calls, payloads, strict=True):
             payload, identity = self._identify_call(call, sent_payload)
@@ -156,7 +219,7 @@ class Fingerprinter:
         """Return a call's payload and identity. The identity is None if it is the payload itself, or if it fails."""
         definition = call.definition
         codec, (bound, hints) = definition.codec, call.bind()
-        payload = _encode_for_key(codec, bound, hints, payload)
+        payload = _encode_for_key(codec, bound, hints, payload if self._reuses_payloads else None)
         if is_default(codec) and not definition.argument_rule.may_ignore_some(bound):
             return payload, None
         self._note_codec(definition.name, codec, bound, hints, payload)

@@ -19,12 +19,14 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from tq.app.definition import Definition
+from tq.app.durable.sorted_keys import SortedKeys, compute_sorted
 from tq.app.durable.step_keys import digest
 from tq.app.durable.undo_arguments import RESOURCE_ADVICE
 from tq.app.identity import JSON_CODEC as JSON_CODEC
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Hints
 from tq.app.serialization.coercion import call_coercing
+from tq.app.serialization.set_order import SetOrder, ordering_sets
 from tq.errors import InvalidRequest
 
 _KEY_ADVICE: Final = "Alternatively, identify the call with a serializable `step(key=...)`."
@@ -38,11 +40,13 @@ class CallKeys(NamedTuple):
         key: The main key.
         second_key: A fallback for finding the record if the main key matches none. It is empty if there is no fallback.
         is_bare: Whether the call has neither arguments nor an explicit key.
+        sorted: The keys with sorted sets, if the call has a Pydantic model with a set.
     """
 
     key: bytes
     second_key: bytes = b""
     is_bare: bool = False
+    sorted: SortedKeys | None = None
 
 
 class StepIdentity:
@@ -112,7 +116,18 @@ class StepIdentity:
         """
         if self._key is None and not args and not kwargs:
             return self._bare_keys(previous_key)
-        identity = self._identify_arguments(args, kwargs) if self._key is None else self._identify_key(args, kwargs)
+        if self._key is None:
+            identify = partial(self._identify_arguments, args, kwargs)
+        else:
+            identify = partial(self._identify_key, self.evaluate_key(args, kwargs))
+        with ordering_sets(SetOrder.UNCHANGED) as ordering:
+            keys = self._hash(identify(), previous_key)
+        if not ordering.has_sets:
+            return keys
+        ordered, is_main = compute_sorted(lambda: self._hash(identify(), previous_key), lambda each: each.key)
+        return keys._replace(sorted=SortedKeys(ordered.key, ordered.second_key, is_main))
+
+    def _hash(self, identity: Identity, previous_key: bytes) -> CallKeys:
         full = to_bytes(identity.full)
         if self._key is None and full == b"{}":
             return self._bare_keys(previous_key)
@@ -124,10 +139,12 @@ class StepIdentity:
     def _bare_keys(self, previous_key: bytes) -> CallKeys:
         return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)
 
-    def _identify_key(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Identity:
-        key: object = self._key
-        if callable(key):
-            key = self.definition.parameters.call_with_arguments(key, args, kwargs)
+    def evaluate_key(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:
+        """Return the value of the step's ``key`` option for one call."""
+        key = self._key
+        return self.definition.parameters.call_with_arguments(key, args, kwargs) if callable(key) else key
+
+    def _identify_key(self, key: object) -> Identity:
         try:
             return call_coercing(partial(identify_value, label=f"the key of step {self.name}"), key, Any)[1]
         except InvalidRequest as error:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
 from tq.app.serialization.coercion import encode_coercing, has_user_class
 from tq.app.serialization.model_defaults import iter_models
+from tq.app.serialization.set_order import SetOrder, ordering_sets
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
@@ -50,7 +51,12 @@ def encrypts(codec: Codec | None) -> bool:
 
 def is_randomized(codec: Codec, value: Any, hint: Any, data: bytes) -> bool:
     """Return whether a codec gives different bytes for equal values. ``data`` is an earlier encoding of ``value``."""
-    return not is_default(codec) and encode_coercing(guarded(codec), value, hint)[1] != data
+    if is_default(codec):
+        return False
+    with ordering_sets(SetOrder.UNCHANGED) as ordering:
+        again = encode_coercing(guarded(codec), value, hint)[1]
+        # The earlier encoding may have had sorted sets.
+        return again != (encode_coercing(guarded(codec), value, hint)[1] if ordering.has_sets else data)
 
 
 def guarded(codec: Codec) -> Codec:

@@ -12,6 +12,7 @@ from tq.app.serialization.json_options import JsonOptions
 from tq.app.serialization.json_values import ConversionError
 from tq.app.serialization.model_defaults import DefaultsCheck, dump_with_defaults, mark_tags
 from tq.app.serialization.pydantic_models import dump_model, literal_fields, load_model
+from tq.app.serialization.set_order import reorder_json
 from tq.app.serialization.tags import untag
 from tq.app.serialization.unchanged import find_change
 
@@ -77,14 +78,15 @@ class PydanticConverter(ClassConverter):
         problem = None
         for exclude_unset in exclude_unset_choices:
             for by_alias in (True, False):  # A model may use different aliases for reading and writing.
-                data = dump_model(model, by_alias=by_alias, exclude_unset=exclude_unset)
+                dump = partial(dump_model, by_alias=by_alias, exclude_unset=exclude_unset)
+                data = dump(model)
                 try:
                     restored = self.from_json(data)
                     problem = find_change(expected, restored)
                 except ConversionError as error:
                     problem = error.problem
                 if problem is None:
-                    return data, restored, exclude_unset
+                    return reorder_json(model, data, dump), restored, exclude_unset
         assert problem is not None
         raise ConversionError(problem.reason, problem.location)
 

@@ -38,11 +38,11 @@ def iter_models(value: Any) -> Iterator[Any]:
             pending += children_of(value)
 
 
-def iter_omitted_defaults(value: Any) -> Iterator[tuple[type, str, Any, bool]]:
-    """Yield the class, name and value of each unset field in a value's models, and whether a factory generated it."""
+def iter_omitted_defaults(value: Any) -> Iterator[tuple[Any, str, Any, bool]]:
+    """Yield the model, name and value of each unset field in a value's models, and whether a factory generated it."""
     for model in iter_models(value):
         for name, field, default in _unset(model):
-            yield type(model), name, default, _is_generated(field, default)
+            yield model, name, default, _is_generated(field, default)
 
 
 # ---- Storing -----------------------------------------------------------------------------------------

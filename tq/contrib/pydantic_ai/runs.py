@@ -17,6 +17,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import BinaryContent, RunContext, UnexpectedModelBehavior
 
 from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
+from tq.app.serialization.set_order import sort_random_sets
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY, STARTED_OPERATIONS
 from tq.worker.durable.rejected_result import reject_result
@@ -65,6 +66,7 @@ def describe(value: object) -> Any:
     Fields that differ on each replay, such as timestamps, are removed. An object that Pydantic cannot serialize is
     represented by its class name.
     """
+    value = sort_random_sets(value)
     return strip_volatile_fields(_ANY.dump_python(value, mode="json", fallback=lambda item: type(item).__qualname__))
 
 
@@ -202,7 +204,9 @@ class Runs:
         combines that hash with the agent's name.
         """
         if self._key is not None:
-            value = _ANY.dump_python(self._key(ctx) if callable(self._key) else self._key, mode="json")
+            value = _ANY.dump_python(
+                sort_random_sets(self._key(ctx) if callable(self._key) else self._key), mode="json"
+            )
         elif ctx.prompt is None or isinstance(ctx.prompt, str):
             value = ctx.prompt
         else:

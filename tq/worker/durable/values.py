@@ -29,8 +29,8 @@ from tq.worker.durable.history import History
 write_numbers: Final = count(1)
 """The sequence numbers of writes. They increase over the life of the process, and therefore within each attempt."""
 
-Append = Callable[[bytes, ValueWrite], int]
-"""Queues a record with its write, and returns its row number."""
+Append = Callable[[bytes, ValueWrite, bytes], int]
+"""Queues a record with its write and its second key, and returns its row number."""
 
 
 class SetCall(NamedTuple):
@@ -41,6 +41,7 @@ class SetCall(NamedTuple):
     content_type: str
     data: bytes
     is_main: bool
+    second_key: bytes = b""  # The key with sorted sets, if the value has a model with a set.
 
 
 class RecordedValues:
@@ -56,7 +57,8 @@ class RecordedValues:
     def on_call(self, call: SetCall, *, is_replaying: bool) -> None:
         """Replay, defer or record a call."""
         self.deferred.pop(call.name, None)
-        row = self._history.value_rows.get(call.key)
+        rows = self._history.value_rows
+        row = rows.get(call.second_key, rows.get(call.key))
         if row is not None and not self._is_outdated(call, row):
             self._note_row(call, row)
             return
@@ -73,7 +75,7 @@ class RecordedValues:
         calls, self.deferred = self.deferred, {}
         for call in calls.values():
             write = ValueWrite(next(write_numbers), call.name, call.content_type, call.data)
-            self._note_row(call, self._append(step_record.encode_set(call.key, call.name), write))
+            self._note_row(call, self._append(step_record.encode_set(call.key, call.name), write, call.second_key))
 
     def _is_outdated(self, call: SetCall, row: int) -> bool:
         is_retried = row < self._history.last_failure_row and call.name in self._written_since_failure

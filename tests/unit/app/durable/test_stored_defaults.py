@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
 
 import pytest
-from pydantic import Field, SecretStr, create_model
+from pydantic import Field, HttpUrl, SecretStr, create_model
 
 from tq import App, JsonCodec, current, sleep, step
 from tq.app.durable import stored_defaults
@@ -17,6 +18,7 @@ from tq.worker.durable.dry_run import read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 PRICE, HIGHER_PRICE = (int, 1000), (int, 1200)
+Access = create_model("Access", roles=(set[int], ...))
 # Each row has the field before and after the deploy, and the change that is reported.
 CHANGES: dict[str, tuple[Any, Any, str | None]] = {
     "constant": (PRICE, HIGHER_PRICE, "from 1000 to 1200"),
@@ -25,6 +27,11 @@ CHANGES: dict[str, tuple[Any, Any, str | None]] = {
     "end of a long text": ((str, "a" * 500), (str, "a" * 499 + "b"), "hash"),
     "unchanged": (PRICE, PRICE, None),
     "order of a set": ((set[int], {0, 8}), (set[int], {8, 0}), None),
+    "order in a model": ((Access, Access(roles=[0, 8])), (Access, Access(roles=[8, 0])), None),
+    "order in a list": ((list[Access], [Access(roles=[0, 8])]), (list[Access], [Access(roles=[8, 0])]), None),
+    "set in a model": ((Access, Access(roles=[0])), (Access, Access(roles=[8, 0])), "hash"),
+    "set of enums": ((set[HTTPStatus], {HTTPStatus.OK}), (set[HTTPStatus], {HTTPStatus.GONE}), "[200] to [410]"),
+    "URL": ((HttpUrl, HttpUrl("https://a.example")), (HttpUrl, HttpUrl("https://b.example")), "hash"),
     "added": (None, PRICE, None),
     "removed": (PRICE, None, None),
     "without JSON": ((Any, object()), (Any, object()), None),
@@ -57,16 +64,17 @@ def build(field: Any, source: str, codec: Any) -> App:
     child = app.task(name="child")(make_quotes)
     get = {"step": step(name="quote")(make_quotes), "child": lambda: child.task().result(), "signal": signal.receive}
 
-    @app.durable_task(name="trial")
-    def trial() -> str:
+    def trial(argument) -> str:
         for _ in range(2):
             if source == "signal":
                 signal.send(current().id, make_quotes())
-            quotes = get[source]()
+            quotes = [argument] if source == "argument" else get[source]()
             sleep(60)
         sleep(60)
         return repr(quotes[0])
 
+    trial.__annotations__["argument"] = quote if source == "argument" else dict
+    app.durable_task(name="trial")(trial)
     return app
 
 
@@ -75,7 +83,8 @@ def deploy(caplog, before: Any, after: Any, source: str = "step", codec: Any = N
     old, new = build(before, source, codec), build(after, source, codec)
     with memory_broker() as broker:
         worker = broker.run(old)
-        handle = old.tasks["trial"].submit()
+        trial = old.tasks["trial"]
+        handle = trial.submit(trial.definition.hints["argument"]())
         broker.advance(90)
         worker.stop()
         history = ExportedHistory.from_json(broker.client.export_history(handle.id))
@@ -117,3 +126,26 @@ def test_string_is_neither_stored_nor_logged(caplog, wrap: Any) -> None:
 def test_codec_can_turn_the_check_off(caplog, codec: Any, count: int) -> None:
     notes, _history, _result = deploy(caplog, PRICE, HIGHER_PRICE, codec=codec)
     assert len(notes) == count
+
+
+@pytest.mark.parametrize("change", ["constant", "unchanged", "added", "order in a model", "URL", "secret"])
+def test_changed_default_in_an_argument_is_reported(caplog, change: str) -> None:
+    before, after, reported = CHANGES[change]
+    notes, history, _result = deploy(caplog, before, after, "argument")
+    assert [reported in note for note in notes] == [True] * bool(reported)
+    assert sum(bool(step_record.decode(row).argument_defaults) for _time_ms, row in history.rows) <= 1
+
+
+@pytest.mark.parametrize(("arguments", "count"), [((), 1), ((1000,), 0)])
+def test_changed_default_of_a_parameter_is_reported(caplog, arguments: tuple[int, ...], count: int) -> None:
+    old, new = App(edition=2027), App(edition=2027)
+    bill = old.durable_task(name="bill")(lambda cents=1000: [sleep(60), None][1])
+    new.durable_task(name="bill")(lambda cents=1200: [sleep(60), None][1])
+    with memory_broker() as broker:
+        worker = broker.run(old)
+        handle = bill.submit(*arguments)
+        broker.advance(30)
+        worker.stop()
+        broker.run(new)
+        handle.result()
+    assert sum("1200" in line and "cents" in line for line in caplog.messages) == count

@@ -158,7 +158,9 @@ def test_computing_a_key_does_not_warn(caplog: pytest.LogCaptureFixture) -> None
     def child(order: Any) -> None: ...
 
     child.__annotations__["order"] = cls
-    Fingerprinter().add_call(TaskCall(App().task(child).definition, (cls(),), {}))
+    fingerprinter = Fingerprinter()
+    fingerprinter.add_call(TaskCall(App().task(child).definition, (cls(),), {}))
+    fingerprinter.finish(b"".join)
     assert identify_value(cls(), cls).full == {}
     assert not caplog.messages
 

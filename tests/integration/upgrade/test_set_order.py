@@ -1,0 +1,42 @@
+"""A step whose argument contains a set keeps its result and its ``step_id`` in another process, and another release."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.upgrade import released
+from tests.support import set_values
+
+ROOT = Path(__file__).parents[3]
+
+
+def check_workers(names, *workers):
+    """Crash one worker in the first call and one in the second, and let a third finish.
+
+    Each worker is ``(code, hash seed, order of insertion)``.
+    """
+    runs = [{}]
+    for call, (code, seed, direction) in enumerate(workers):
+        environ = {**os.environ, "PYTHONPATH": f"{code}:{ROOT}", "PYTHONHASHSEED": seed}
+        argv = [sys.executable, "-P", set_values.__file__, str(direction), str(call)]
+        runs.append(json.loads(subprocess.check_output(argv, input=json.dumps(runs[-1]), env=environ, text=True)))
+    ids = {name: [id for run in runs[1:] for id in run[name]["ids"]] for name in names or runs[-1]}
+    assert not {name: each for name, each in ids.items() if list(map(each.index, each)) != [0, 0, 2, 2]}
+
+
+@pytest.mark.parametrize("seeds", ["123", ["random"] * 3], ids=["fixed", "random"])
+def test_order_of_sets_does_not_matter(seeds):
+    check_workers(None, *zip([ROOT] * 3, seeds, (1, -1, 1), strict=True))
+
+
+@pytest.mark.parametrize("old", [released.TENTH], ids=lambda release: release.commit, indirect=True)
+@pytest.mark.parametrize(("seed", "names"), [("1", None), ("random", set_values.STABLE)], ids=["fixed", "random"])
+@pytest.mark.parametrize("versions", ["old new old", "new old new"])
+def test_stable_keys_are_shared_with_old_workers(old, seed, names, versions):
+    # Before Python 3.12, the hash of None depends on its address.
+    names = names or set_values.build_values(set_values.NUMBERS).keys() - {"mixed"}
+    check_workers(names, *[(old.code if version == "old" else ROOT, seed, 1) for version in versions.split()])

@@ -1,0 +1,151 @@
+"""Sorts the sets in Pydantic models, so that equal models have equal JSON wherever tq compares or hashes them.
+
+Pydantic writes a set in iteration order, which depends on the order of insertion and on the items' hashes. A set is
+*seeded* if those hashes depend on the process's hash seed, as those of strings do.
+
+A model is written from a copy whose sets iterate in sorted order. Sorting the JSON instead would require knowing which
+of its parts are sets, and aliases and custom serializers hide that. Step keys depend on the order, so it cannot change.
+"""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import os
+import pathlib
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+import attrs
+
+from tq.app.serialization.layouts import LAYOUTS, LEAVES
+from tq.app.serialization.library_values import coerce_fields
+from tq.app.serialization.nested_values import children_of, replace_children
+
+IS_SEED_FIXED: Final = not sys.flags.ignore_environment and os.environ.get("PYTHONHASHSEED", "") not in ("", "random")
+_SEEDED_HASHES: Final = [cls.__hash__ for cls in (str, bytes, enum.Enum, datetime.date, pathlib.PurePath)]
+_SET_ITERATORS: Final = (set.__iter__, frozenset.__iter__)  # A subclass may have an order of its own.
+
+
+class SetOrder(enum.Enum):
+    """The direction of seeded sets and of other sets, where 0 keeps the iteration order.
+
+    The reversed orders reveal whether a hash depends on such sets.
+    """
+
+    UNCHANGED = (0, 0)
+    SORTED = (1, 1)
+    SEEDED_SORTED = (1, 0)
+    SEEDED_REVERSED = (-1, 1)
+    REVERSED = (-1, -1)
+
+
+@attrs.define
+class Ordering:
+    """The state of an ``ordering_sets`` block. ``has_sets`` means that it has written a model with a set to order."""
+
+    order: SetOrder
+    has_sets: bool = False
+
+
+_ORDERING: Final[ContextVar[Ordering | None]] = ContextVar("tq_set_ordering", default=None)
+
+
+@contextmanager
+def ordering_sets(order: SetOrder) -> Iterator[Ordering]:
+    """Set the order in which every ``JsonCodec`` writes the sets of models, including one inside a custom codec."""
+    token = _ORDERING.set(ordering := Ordering(order))
+    try:
+        yield ordering
+    finally:
+        _ORDERING.reset(token)
+
+
+def current_set_order() -> SetOrder:
+    ordering = _ORDERING.get()
+    return SetOrder.UNCHANGED if ordering is None else ordering.order
+
+
+def reorder_json(model: Any, data: Any, dump: Callable[[Any], Any]) -> Any:
+    """Return ``data``, which ``dump`` has written for a model, with the model's sets in the current order."""
+    ordering = _ORDERING.get()
+    if ordering is None or not _has_set(model):
+        return data
+    ordering.has_sets = True
+    try:
+        return data if ordering.order is SetOrder.UNCHANGED else dump(order_sets(model, ordering.order))
+    except Exception:  # noqa: BLE001  # A user's class or serializer may reject the copy, although the model is valid.
+        return data
+
+
+def order_sets(value: Any, order: SetOrder) -> Any:
+    """Return a copy of a value whose sets iterate in that order, at any depth. The copy is only fit for serializing."""
+    if value.__class__ in LEAVES:
+        return value
+    if _is_set(value):
+        direction = order.value[0 if any(map(_is_seeded, value)) else 1]
+        ordered = _OrderedSet(value) if isinstance(value, set) else _OrderedFrozenSet(value)
+        items = sorted(value, key=_sort_key)[::direction] if direction else value
+        ordered.ordered_items = [order_sets(item, order) for item in items]
+        return ordered
+    value = replace_children(value, lambda child: order_sets(child, order))
+    if LAYOUTS[value.__class__].is_model and value.model_extra:
+        return coerce_fields(value, {"__pydantic_extra__": order_sets(value.model_extra, order)})
+    return value
+
+
+def sort_random_sets(value: Any) -> Any:
+    """Like ``order_sets``, but sort only the sets whose order no other process would repeat."""
+    return value if IS_SEED_FIXED or not _has_set(value) else order_sets(value, SetOrder.SEEDED_SORTED)
+
+
+class _Ordered:
+    ordered_items: list[Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.ordered_items)
+
+
+class _OrderedSet(_Ordered, set[Any]):
+    pass
+
+
+class _OrderedFrozenSet(_Ordered, frozenset[Any]):
+    pass
+
+
+def _is_set(value: Any) -> bool:
+    return isinstance(value, (set, frozenset)) and type(value).__iter__ in _SET_ITERATORS
+
+
+def _has_set(value: Any) -> bool:
+    """Return whether a value contains a set of several items. The value may contain itself."""
+    seen, pending = {}, [value]
+    while pending:
+        value = pending.pop()
+        if value.__class__ not in LEAVES and id(value) not in seen:
+            seen[id(value)] = value  # Holding the value keeps its `id` unique.
+            if _is_set(value) and len(value) > 1:
+                return True
+            is_model = LAYOUTS[value.__class__].is_model
+            pending += (*vars(value).values(), value.model_extra) if is_model else children_of(value)
+    return False
+
+
+def _sort_key(item: Any) -> tuple[str, list[Any], str]:
+    """Return a key that orders items of any types in the same way in every process."""
+    parts = [] if isinstance(item, enum.Enum) else [_sort_key(child) for child in children_of(item)]
+    return "" if parts else str(item), sorted(parts) if _is_set(item) else parts, type(item).__name__
+
+
+def _is_seeded(item: Any) -> bool:
+    """Return True only if an item's hash depends on the hash seed."""
+    if type(item).__hash__ in _SEEDED_HASHES:
+        return True
+    try:  # A class may hash only some of its fields.
+        return hash(item) != hash(replace_children(item, lambda child: "\0" if _is_seeded(child) else child))
+    except Exception:  # noqa: BLE001  # A user's `__hash__` may need the replaced field.
+        return False
