@@ -250,3 +250,27 @@ def test_deploy_check_reports_the_error() -> None:
 def test_invalid_option_is_rejected() -> None:
     with pytest.raises(ConfigError, match="pause_on"):
         App().durable_task(name="saga", pause_on="NameError")(lambda: None)
+
+
+@pytest.mark.parametrize("pauses", [1, 2])
+@pytest.mark.parametrize(("outages", "expected"), [(1, "charged"), (2, "charged"), (3, "cancelled")])
+def test_step_has_all_of_its_tries_after_a_pause(pauses: int, outages: int, expected: str) -> None:
+    app = App(edition=2027)
+    errors = ([NameError] * 5 + [ConnectionError]) * pauses + [ConnectionError] * (outages - 1)
+
+    @step(name="charge", retry=Retry(max_attempts=3))
+    def charge() -> str:
+        if errors:
+            raise errors.pop(0)
+        return "charged"
+
+    @app.durable_task(name="renew", pause_on=NameError)
+    def renew() -> str:
+        try:
+            return charge()
+        except ConnectionError:
+            return "cancelled"
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert (renew.submit().result(timeout=36_000), errors) == (expected, [])
