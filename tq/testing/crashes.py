@@ -16,6 +16,7 @@ from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import CrashInjector
 from tq.verdicts import Fatal, parts_of
+from tq.worker.durable.ambiguous_calls import advice_for
 
 NEVER = 0  # Writes are numbered from 1, so the worker never reaches this one.
 RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
@@ -131,7 +132,7 @@ class _CrashRun(MemoryBroker):
         )
         assert not ambiguous, (
             f"concurrent branches called step {ambiguous[0]} with equal arguments and got different results, "
-            "so a replay could swap the results. Give each call its own key with `step(key=...)`."
+            f"so a replay could swap the results. {advice_for(ambiguous[0])}"
         )
         last = max(called, key=lambda context: context.fence)
         # `is_rerun` stays true for as long as a stored step has not been replayed.

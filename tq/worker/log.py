@@ -160,12 +160,12 @@ def warn_invalid_signal(context: AttemptContext, name: str, error: str) -> None:
     )
 
 
-def warn_ambiguous_calls(context: AttemptContext, name: str) -> None:
+def warn_ambiguous_calls(context: AttemptContext, name: str, advice: str) -> None:
     get_log().warning(
         "concurrent step calls could swap results on replay",
         **_task_fields(context),
         step=name,
-        hint="calls with equal arguments returned different results. Give each call its own key with `step(key=...)`.",
+        hint=f"calls with equal arguments returned different results. {advice}",
     )
 
 

@@ -35,7 +35,7 @@ def test_order_of_sets_does_not_matter(seeds):
 
 @pytest.mark.parametrize("old", [released.TENTH], ids=lambda release: release.commit, indirect=True)
 @pytest.mark.parametrize(("seed", "names"), [("1", None), ("random", set_values.STABLE)], ids=["fixed", "random"])
-@pytest.mark.parametrize("versions", ["old new old", "new old new"])
+@pytest.mark.parametrize("versions", ["old new old", pytest.param("new old new", marks=pytest.mark.release)])
 def test_stable_keys_are_shared_with_old_workers(old, seed, names, versions):
     # Before Python 3.12, the hash of None depends on its address.
     names = names or set_values.build_values(set_values.NUMBERS).keys() - {"mixed"}

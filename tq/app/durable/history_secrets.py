@@ -18,6 +18,7 @@ from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import fail_attempt, guarded
 from tq.model import step_record
 from tq.system import RealRandom
+from tq.worker.durable.branches import unrecorded_clock
 from tq.worker.durable.unreadable import pause_at_stored_outcome
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ STEPS: Final = ""
 """The name of the secret for the task's own steps. Others are named after a task type or a signal."""
 
 
+@unrecorded_clock()
 def get_secret(step_log: StepLog, name: str, codec: Codec) -> bytes:
     """Return the history's secret with this name, and create it if necessary.
 

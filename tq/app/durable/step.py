@@ -36,7 +36,7 @@ from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds
 from tq.worker.attempts.charges import charges_of
 from tq.worker.context import CURRENT, AttemptContext, current, is_worker
-from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
+from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread, unrecorded_clock
 from tq.worker.durable.call_sites import CallSite, current_site
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.late_calls import check_not_dropped
@@ -53,6 +53,8 @@ S = TypeVar("S")
 
 class _BaseStep(Generic[P, R]):
     """The base class of ``Step`` and ``AsyncStep``, which wrap a function whose results are stored."""
+
+    _call_class = StepCall
 
     def __init__(
         self,
@@ -144,7 +146,8 @@ class _BaseStep(Generic[P, R]):
     ) -> None:
         check_undo(call.name, undo)
         warn_if_misplaced(self.identity.definition.parameters, undo.definition.parameters, len(args))
-        call.record_undo(undo, args, kwargs)
+        with unrecorded_clock():
+            call.record_undo(undo, args, kwargs)
 
     def _bind_limits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepLimits | None:
         """Return the limits of one call, or None if it has none or no worker is running it."""
@@ -154,7 +157,8 @@ class _BaseStep(Generic[P, R]):
         # If another version of the code gave the task this concurrency limit, the step runs in the task's slot.
         charges = charges_of(context)
         inherited = {use.name for use in charges.task_charge.uses if use.name not in charges.declared}
-        bound = self._limits.bind(args, kwargs, skipped=inherited & self._limits.slot_names)
+        with unrecorded_clock():
+            bound = self._limits.bind(args, kwargs, skipped=inherited & self._limits.slot_names)
         return StepLimits(context, self.identity.name, bound) if bound else None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
@@ -182,7 +186,7 @@ class _BaseStep(Generic[P, R]):
                 return await arun_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        call = StepCall(self.identity, context, args, kwargs)
+        call = self._call_class(self.identity, context, args, kwargs)
         call.site = site
         if self.undo is not None:
             call.has_undo = True
@@ -294,7 +298,7 @@ class Step(_BaseStep[P, R]):
         # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
         close_broken_connections()
-        call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
+        call = self._call_class(self.identity, context, args, kwargs, self._creator_branch)
         if self.undo is not None:
             call.has_undo = True
             call.declare_undo(self.undo)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from tq.app.serialization.converters import ClassConverter, check_instance
 from tq.app.serialization.json_options import JsonOptions
@@ -15,6 +16,9 @@ from tq.app.serialization.pydantic_models import dump_model, literal_fields, loa
 from tq.app.serialization.set_order import reorder_json
 from tq.app.serialization.tags import untag
 from tq.app.serialization.unchanged import find_change
+
+IS_READING_BACK: Final = ContextVar("tq_reading_back", default=False)
+"""Whether a model is being built only to check which of its fields must be written."""
 
 
 class PydanticConverter(ClassConverter):
@@ -80,11 +84,14 @@ class PydanticConverter(ClassConverter):
             for by_alias in (True, False):  # A model may use different aliases for reading and writing.
                 dump = partial(dump_model, by_alias=by_alias, exclude_unset=exclude_unset)
                 data = dump(model)
+                token = IS_READING_BACK.set(True)
                 try:
                     restored = self.from_json(data)
                     problem = find_change(expected, restored)
                 except ConversionError as error:
                     problem = error.problem
+                finally:
+                    IS_READING_BACK.reset(token)
                 if problem is None:
                     return reorder_json(model, data, dump), restored, exclude_unset
         assert problem is not None

@@ -26,7 +26,7 @@ from tq.app.serialization.library_values import coerce_fields
 from tq.app.serialization.nested_values import children_of, replace_children
 
 IS_SEED_FIXED: Final = not sys.flags.ignore_environment and os.environ.get("PYTHONHASHSEED", "") not in ("", "random")
-_SEEDED_HASHES: Final = [cls.__hash__ for cls in (str, bytes, enum.Enum, datetime.date, pathlib.PurePath)]
+_SEEDED_HASHES: Final[list[object]] = [cls.__hash__ for cls in (str, bytes, enum.Enum, datetime.date, pathlib.PurePath)]
 _SET_ITERATORS: Final = (set.__iter__, frozenset.__iter__)  # A subclass may have an order of its own.
 
 

@@ -20,6 +20,7 @@ from tq.app.serialization.converters import ClassConverter, Converter, ForwardCo
 from tq.app.serialization.tags import TAG_PREFIX, is_name_of, tagged_member, unknown_member_error
 from tq.app.serialization.unions import UnionConverter
 from tq.util.warn_once import OnceLogger
+from tq.worker.durable.branches import unrecorded_clock
 
 _AMBIGUOUS_UNIONS: Final = OnceLogger()
 _ADDRESS: Final = re.compile("0x[0-9a-fA-F]+>")  # As in the `repr` of a validator's function.
@@ -107,7 +108,8 @@ class WarningUnionConverter(UnionConverter):
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
         if self._unchecked.pop(name, None) is not None:
             others = (each for other, each in _class_members(self._members).items() if other != name)
-            other = next((each for each in others if each.can_read(data)), None)
+            with unrecorded_clock():
+                other = next((each for each in others if each.can_read(data)), None)
             if other is not None:
                 _AMBIGUOUS_UNIONS.warn(
                     self._union_name,

@@ -11,9 +11,10 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import cached_property, partial
+from itertools import takewhile
 from typing import Any, Final
 
-from tq.model.step_record import Kind, StepRecord
+from tq.model.step_record import READING_NAME, Kind, StepRecord
 from tq.worker.durable.call_sites import CallSite
 from tq.worker.durable.history import AttemptHistory, Entry, History
 
@@ -192,6 +193,16 @@ class Matcher:
         record = next(iter(self.unmatched.values())).first_record
         calls = [call for call in held if call.name == record.name and call.entry is None]
         return calls[0] if len(calls) == 1 and _is_same_call(calls[0], record) else None
+
+    def waive_readings(self) -> bool:
+        """Stop requiring the oldest unmatched entries that are readings of the clock. Return whether there were any.
+
+        A reading has no effect that could be repeated, and may come from a callback or the handler of a past error.
+        """
+        keys = list(takewhile(lambda key: self.unmatched[key].step.name == READING_NAME, self.unmatched))
+        for key in keys:
+            del self.unmatched[key]
+        return bool(keys)
 
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from datetime import UTC, datetime, timedelta
+from typing import Annotated
 
 import anyio
 import pytest
+from pydantic import AfterValidator, BaseModel, Field
 
-from tq import App, Middleware, Retry, TaskFailed, anow, current, now, sleep, step
+from tq import App, ClientMiddleware, Middleware, Retry, TaskFailed, anow, current, group, now, sleep, step
 from tq.testing import inline, memory_broker
 
 START = datetime(2031, 5, 1, tzinfo=UTC)
@@ -125,3 +128,169 @@ def test_blocking_call_in_a_durable_coroutine_is_rejected() -> None:
 def test_system_clock_is_read_outside_a_task() -> None:
     before = time.time()
     assert before - 0.001 <= now().timestamp() <= time.time() + 0.001
+
+
+def finish(app: App, *args: object):
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        return app.tasks["job"].submit(*args).result(timeout=7200)
+
+
+@pytest.mark.parametrize("pause_on", [(), ConnectionError], ids=["retry", "pause"])
+@pytest.mark.parametrize("sets_value", [False, True])
+@pytest.mark.parametrize("source", ["step", "child", "function"])
+def test_reading_in_a_handler_does_not_affect_the_retry(source: str, sets_value: bool, pause_on) -> None:
+    app, calls, ends = App(edition=2027), [], []
+    status = app.value("status", str)
+
+    def charge() -> None:
+        calls.append(None)
+        if len(calls) < 3:
+            raise ConnectionError
+
+    child = app.task(name="child", retry=Retry(max_attempts=1))(charge)
+    sources = {"step": step(charge, name="charge"), "child": lambda: child.task().result(), "function": charge}
+
+    @app.durable_task(name="job", retry=Retry(backoff_base=60), pause_on=pause_on)
+    def job() -> None:
+        now()
+        try:
+            sources[source]()
+            step(lambda: None, name="ship")()
+        except Exception:
+            now()
+            raise
+        finally:
+            ends.append(now())
+            if sets_value:
+                status.set("ended")
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        for _ in range(2 if source == "child" else 0):  # Only an operator retries a task whose child has failed.
+            broker.advance(60)
+            broker.client.retry(handle.id)
+        handle.result(timeout=7200)
+    assert len(calls) == 3
+    assert ends[0] < ends[-1] == max(ends)
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio", "gather"])
+@pytest.mark.parametrize("failures", [2, 99])
+def test_readings_of_concurrent_handlers_do_not_affect_the_retry(runtime: str, failures: int) -> None:
+    app, calls = App(edition=2027, runtime=runtime.replace("gather", "asyncio")), []
+
+    @step(name="charge")
+    async def charge(seconds: int) -> None:
+        await anyio.sleep(seconds)
+        calls.append(seconds)
+        if seconds == 1 and calls.count(1) <= failures:
+            raise ConnectionError
+
+    async def branch(seconds: int) -> None:
+        try:
+            await charge(seconds)
+        finally:
+            await anow()
+
+    @app.durable_task(name="job", retry=Retry(max_attempts=4))
+    async def job() -> None:
+        if runtime == "gather":
+            for error in filter(None, await asyncio.gather(branch(1), branch(2), return_exceptions=True)):
+                raise error
+        else:
+            async with anyio.create_task_group() as branches:
+                branches.start_soon(branch, 1)
+                branches.start_soon(branch, 2)
+
+    if failures == 2:
+        finish(app)
+        assert sorted(calls) == [1, 1, 1, 2]
+    else:
+        with pytest.raises(TaskFailed):
+            finish(app)
+        assert calls.count(1) == 4
+
+
+@pytest.mark.parametrize("is_step", [True, False])
+def test_reading_in_a_handler_is_kept_once_a_step_follows(is_step: bool) -> None:
+    app, reports = App(edition=2027), []
+
+    def charge() -> None:
+        raise ConnectionError
+
+    @step(name="report")
+    def report(at: datetime) -> None:
+        reports.append(at)
+        if len(reports) == 1:
+            raise TimeoutError
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        try:
+            (step(charge, name="charge") if is_step else charge)()
+        except ConnectionError:
+            report(now())
+        sleep(60)
+
+    finish(app)
+    assert reports == [START, START]
+
+
+class Customer(BaseModel):
+    name: Annotated[str, AfterValidator(lambda name: now() and name)]
+    created: datetime = Field(default_factory=now)
+
+
+class Stamp(ClientMiddleware):
+    def before_submit(self, spec):
+        now()
+        return spec
+
+    def after_submit(self, spec, submitted) -> None:
+        now()
+
+
+@pytest.mark.parametrize("edition", [2026, 2027])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_callbacks_can_read_the_clock(edition: int, is_async: bool) -> None:
+    app, seen, ends = App(edition=edition, middleware=[Stamp()]), [], []
+    signal, value = app.signal("customer", Customer), app.value("customer", Customer)
+    limit = app.limit("provider", concurrency=1)
+
+    def echo(customer: Customer) -> Customer:
+        seen.append(customer)
+        return Customer(name=customer.name)
+
+    async def aecho(customer: Customer) -> Customer:
+        return echo(customer)
+
+    child = app.task(name="child", order_key=lambda customer: str(now()))(echo)
+    load = step(name="load", undo=child, limits=[limit.per(lambda customer: str(now()))])(aecho if is_async else echo)
+
+    def job(customer: Customer) -> None:
+        customer = load(load(customer))
+        child.options(undo=child).submit(customer).result()
+        child.submit_many([(customer,)])
+        group([child.task(child.task(customer).result())]).result()
+        signal.send(current().id, customer)
+        value.set(signal.receive())
+        ends.append(now())
+        sleep(60)
+        sleep(60)
+
+    async def ajob(customer: Customer) -> None:
+        customer = await load(await load(customer))
+        await (await child.options(undo=child).asubmit(customer)).aresult()
+        await child.asubmit_many([(customer,)])
+        await group([child.task(await child.task(customer))])
+        await signal.asend(current().id, customer)
+        value.set(await signal.areceive())
+        ends.append(await anow())
+        await sleep(60)
+        await sleep(60)
+
+    app.durable_task(name="job")(ajob if is_async else job)
+    finish(app, Customer(name="Ada"))
+    assert (len(seen), ends) == (6, ends[:1] * 3)

@@ -1,0 +1,75 @@
+"""Durable tasks whose callbacks and error handlers read the clock. As a script, this prints their step histories."""
+
+import json
+from datetime import datetime
+from typing import Annotated
+
+from pydantic import AfterValidator, BaseModel
+
+from tq import App, ClientMiddleware, current, now, sleep, step
+from tq.testing import memory_broker
+
+
+class Stamp(ClientMiddleware):
+    def before_submit(self, spec):
+        now()
+        return spec
+
+
+class Customer(BaseModel):
+    name: Annotated[str, AfterValidator(lambda name: now() and name)]
+
+
+app = App(edition=2027, middleware=[Stamp()])
+
+
+@app.task(name="remind", unique=lambda name: f"{name} {now()}")
+def remind(name: str) -> None: ...
+
+
+@step
+def load() -> Customer:
+    return Customer(name="Ada")
+
+
+@step(key=lambda customer: [customer.name, str(now())])
+def greet(customer: Customer) -> None: ...
+
+
+@step
+def charge(customer: Customer) -> None:
+    if current().attempt == 1:
+        raise ConnectionError
+
+
+@step
+def report(at: datetime) -> None: ...
+
+
+@app.durable_task(name="job")
+def job(case: str, customer: Customer) -> None:
+    match case:
+        case "submission":
+            remind.submit(case)
+        case "batch":
+            remind.submit_many([(case,)])
+        case "step key":
+            greet(customer)
+        case "replayed result":
+            charge(load())
+        case "handled error":
+            try:
+                charge(customer)
+            except ConnectionError:
+                report(now())
+    report(now())
+    sleep(3600)
+
+
+if __name__ == "__main__":
+    with memory_broker() as broker:
+        broker.run(app)
+        cases = ("submission", "batch", "step key", "replayed result", "handled error")
+        handles = {case: job.submit(case, Customer(name="Ada")) for case in cases}
+        broker.advance(600)
+        print(json.dumps({case: broker.client.export_history(handle.id) for case, handle in handles.items()}))
