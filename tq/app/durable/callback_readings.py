@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.model.step_record import READING_NAME
 from tq.util.event_loop import current_loop_library
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.durable.history import Entry
-from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
 
 _KEY_PREFIX: Final = READING_NAME.encode() + b"\0"
 

@@ -19,6 +19,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
+from pydantic import BaseModel
 
 from tests.unit.contrib.django_site import TASKS
 from tq import (
@@ -174,6 +175,28 @@ def test_by_default_a_dry_run_submits_nothing(broker: MemoryBroker) -> None:
     assert_replays(app, broker.client.export_history(handle.id))
     broker.advance(DAY)
     assert calls == ["async"]
+
+
+class Seats(BaseModel):
+    numbers: set[int]
+
+
+def test_replay_recognizes_a_set_in_another_order() -> None:
+    own, numbers = TqBackend("sets", {"OPTIONS": {"deduplicate_replays": True}}).app, [0, 8]
+
+    @own.task
+    def book(seats: Seats) -> None:
+        calls.append(seats.numbers)
+
+    @own.durable_task
+    def travel() -> None:
+        numbers.reverse()
+        on_commit(book).submit(Seats(numbers=numbers))
+        sleep(60)
+
+    with inline(own):
+        travel.submit().result()
+    assert calls == [{0, 8}]
 
 
 class SaltedPickle:
