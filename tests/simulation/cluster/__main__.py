@@ -26,6 +26,7 @@ from tests.simulation.cluster import (
     node_power_loss,
     raft_scenario,
 )
+from tests.simulation.guarantees import table as guarantees
 from tests.simulation.workflows import seeds as workflow_seeds
 
 CRITICAL = 50
@@ -89,6 +90,7 @@ def kinds() -> list[Kind]:
         Kind("growth", "membership change scenarios", _growth),
         Kind("broker", "single-broker scenarios", _broker),
         Kind("healthy", "scenarios in which healthy tasks must survive", _healthy),
+        Kind("guarantees", "combinations of a guarantee, an event and options", guarantees.play),
         Kind("node", "power losses of a broker", _node),
         Kind("journal", "power losses of a journal", _journal),
         Kind("workflows", "workflows with cancellations, failures and retries", _workflows),
