@@ -293,7 +293,7 @@ class LimitsSection:
         "The free disk space below which the broker rejects submissions.",
         "The broker checks once a second, and responds with `DISK_FULL`. Other operations continue. When only the "
         "[reserve](../operations/failures.md#full-disk) is left, workers also hold back results larger than 1 KiB. "
-        "With less than 128 MiB, a full disk can stop the broker. 0 turns the protection off.",
+        "With less than 32 MiB, a full disk can stop the broker. 0 turns the protection off.",
         validator=Between(0, 1 << 60),
     )
     connections_max: int = _setting(

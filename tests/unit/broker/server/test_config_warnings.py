@@ -9,6 +9,7 @@ import pytest
 from tq.broker.server import addresses
 from tq.broker.server.config_warnings import config_warnings
 from tq.config import load
+from tq.devserver.brokers import DISK_FREE_MIN_BYTES
 from tq.errors import ConfigError
 
 PEERS = ", ".join(f'{{id = "n{n}", peer = "127.0.0.1:2{n}", client = "0.0.0.0:3{n}"}}' for n in (1, 2, 3))
@@ -20,8 +21,8 @@ def reported(folder: Path, text: str) -> list[str]:
     return list(config_warnings(load(file, {}).config))
 
 
-@pytest.mark.parametrize("watermark", [0, 128 << 20])
-def test_disabled_or_safe_watermark_causes_no_warning(tmp_path: Path, watermark: int) -> None:
+@pytest.mark.parametrize("watermark", [0, DISK_FREE_MIN_BYTES])
+def test_disabled_or_development_watermark_causes_no_warning(tmp_path: Path, watermark: int) -> None:
     assert reported(tmp_path, f"[limits]\ndisk_free_min_bytes = {watermark}") == []
 
 
@@ -35,7 +36,7 @@ def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
         ('[node]\nadvertise = "0.0.0.0:7379"', "wildcard address"),
         (f'[cluster]\nsecret_file = "s"\npeers = [{PEERS}]', "client of n1 = "),
         ("[leases]\nlease_ms = 60_000", "leases.session_ms"),
-        ("[limits]\ndisk_free_min_bytes = 134_217_727", "134217728"),
+        ("[limits]\ndisk_free_min_bytes = 33_554_431", "33554432"),
         ("[auth]\nrequired = true", "`tq keys new admin.key`"),
         ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "limits.disk_free_min_bytes"),
     ],
