@@ -11,7 +11,9 @@ from tests.support.set_values import NUMBERS, build_values
 from tq import App, Conflict, JsonCodec, Retry, current, group, sleep, step
 from tq.app.durable import sorted_keys
 from tq.app.identity import identify_value
+from tq.app.serialization import set_order
 from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.app.workflows import returned
 from tq.model import step_record
 from tq.model.exported_history import ExportedHistory
 from tq.testing import inline, memory_broker
@@ -200,3 +202,17 @@ def test_payload_is_sorted_only_where_the_broker_compares_it():
     compared = [ship.options(idempotency_key="k").spec(order) for order in orders]
     assert len({spec.payload for spec in [*compared, *(cron.task for cron in app._crons.specs())]}) == 1
     assert all(order.model_dump_json().encode() in ship.spec(order).payload for order in orders)
+
+
+def test_returned_workflow_has_one_digest():
+    @App(edition=2027).task(name="ship")
+    def ship(order: Order) -> None: ...
+
+    assert len({returned._digest(ship.task(Order(items=words)).nodes) for words in (WORDS, WORDS[::-1])}) == 1
+
+
+def test_agent_has_one_key(monkeypatch):
+    runs = pytest.importorskip("tq.contrib.pydantic_ai.runs")
+    monkeypatch.setattr(set_order, "IS_SEED_FIXED", False)
+    for words in (WORDS, WORDS[::-1]):
+        assert runs.describe([set(words), Order(items=words)]) == [sorted(WORDS), {"items": sorted(WORDS)}]
