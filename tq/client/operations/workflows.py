@@ -24,7 +24,7 @@ from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
 from tq.model.explain_facts import PREDECESSORS_FEATURE
 from tq.model.workflow_parts import PartRole
 from tq.protocol import messages as m
-from tq.util.seconds import Seconds
+from tq.util.seconds import Seconds, as_seconds
 
 STOP_WAIT_S: Final = 60
 """How long a retry waits for a cancelled step. It covers the default grace period and a cleanup's lease period."""
@@ -184,12 +184,13 @@ class WorkflowOperations(GroupOperations):
 
     def _wait_after_cancellation(self, id: bytes, state: str, wait: Seconds, timeout: Seconds | None) -> Operation[str]:
         """Wait for a cancelled task or group, and for the stopping tasks that it was to replace. Return its state."""
-        end_ms = self.deadline_ms(wait)
+        start_ms = self.clock.monotonic_ms()
         if state not in FINAL_STATE_NAMES:
             state = (yield from self.wait(id, wait)).state
         while state == "cancelled" and (predecessor := (yield from self._find_predecessor(id, timeout))):
+            elapsed_s = (self.clock.monotonic_ms() - start_ms) / 1000
             with suppress(NotFound):
-                yield from self.wait(predecessor, max(0, end_ms - self.clock.monotonic_ms()) / 1000)
+                yield from self.wait(predecessor, max(0, as_seconds(wait) - elapsed_s))
         return state
 
     def _find_predecessor(self, id: bytes, timeout: Seconds | None) -> Operation[bytes | None]:

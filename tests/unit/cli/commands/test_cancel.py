@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from tests.unit.cli.fake import ID, JOB, FakeClient, make_task, run
-from tq.client.models import Changed, Job
+from tq.client.models import Changed, Explanation, Job
 from tq.errors import NotFound
 
 FILTER = ["--queue", "mail", "--yes"]
@@ -20,6 +20,13 @@ def test_cancel_by_id_can_wait() -> None:
     result = run(client, "cancel", ID, "--grace", "2s", "--wait", "5")
     assert result.stdout.splitlines()[1] == f"{ID}\tcancelled"
     assert client.requests[:2] == [("cancel_many", ([ID],), {"grace": 2.0}), ("wait", (ID, 5.0), {})]
+
+
+def test_wait_includes_a_stopping_predecessor() -> None:
+    facts = iter([{"predecessor": "old"}, {}])
+    client = FakeClient(explain=lambda _id: Explanation("cancelled", next(facts)))
+    assert run(client, "cancel", ID, "--wait", "5").exit_code == 0
+    assert ("wait", ("old", 5.0), {}) in client.requests
 
 
 def test_rejected_cancellation_exits_with_1() -> None:
