@@ -190,7 +190,7 @@ MUTANTS = (
         "priority-upside-down",
         "lower priorities run first",
         (
-            ("tq/statemachine/tasks/submit.py", "bytes((255 - priority,))", "bytes((priority,))"),
+            ("tq/statemachine/tasks/submit.py", "bytes((255 - task.priority,))", "bytes((task.priority,))"),
             ("tq/statemachine/limits/key_limits.py", "pack(255 - task.priority, ", "pack(task.priority, "),
         ),
     ),
