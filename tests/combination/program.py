@@ -69,7 +69,7 @@ class Program:
         setup = self.setup
         options = {"name": MAIN, "queue": MAIN, "give_up_on": NeedsOperator, "retry": Retry(backoff_base=0.1)}
         options |= {"codec": codec} if codec else {}
-        options |= {"executor": "process"} if setup.broker == "real" else {}
+        options |= {"executor": "process"} if (setup.broker, setup.host) == ("real", "worker") else {}
         options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}
         options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
         options |= {"pause_on": NameError} if setup.bug else {}

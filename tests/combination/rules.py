@@ -84,7 +84,7 @@ RULES = [
     Rule(f"{AUTOMATIC_ID} crash* deploy:new-defaults", RepeatsWithNewKey(), "reference/durable.md#edge-cases-of-steps"),
     Rule("timeout:*", StopsEarly(), "reference/durable.md#order-of-outcomes"),
     Rule("cancel", StopsEarly(), "reference/lifecycle.md#cancellation"),
-    Rule("*stream* child-process", StopsEarly(), "reference/task-output.md#rules-for-partial-results"),
+    Rule("*stream* child-process|embedded:*", StopsEarly(), "reference/task-output.md#rules-for-partial-results"),
     Rule("await:shared-promise", Shared(), "durable/waits.md#promises-and-approvals"),
     Rule("pause:*", Pauses(), "durable/deploying.md#deploying-changes-to-durable-tasks"),
     Rule("pause-on:*", Pauses(), "reference/deploys.md#rules-for-pause_on"),

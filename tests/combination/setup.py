@@ -34,6 +34,7 @@ class Setup:
     """
 
     broker: Literal["simulated", "real"] = "simulated"
+    host: Literal["worker", "blocking", "asyncio", "uvloop"] = "worker"  # What runs a real broker's tasks.
     edition: int = 2027
     runtime: Literal["def", "trio", "asyncio"] = "def"
     decorator: Literal["durable_task", "task"] = "durable_task"

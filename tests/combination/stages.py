@@ -11,6 +11,7 @@ from tests.combination.library import CHILD_QUEUE
 from tests.combination.program import MAIN, Program
 from tests.combination.setup import Setup
 from tests.combination.triggers import Triggers
+from tests.support.embedded_host import create_worker
 from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
 from tq.model.cleanup_rows import read_children
@@ -19,7 +20,6 @@ from tq.protocol.messages import Remember
 from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 
-ROOT = Path(__file__).parents[2]
 LEASE_S = 8
 SLOTS = 20
 
@@ -96,17 +96,17 @@ class SimulatedStage:
 
 
 class RealStage:
-    """A broker and a worker that the runs of one setup share, because a test broker starts no child processes."""
+    """A broker and a worker that the runs of one setup share, because a test broker has no child processes or host."""
 
     hang_s = 120
 
-    def __init__(self, circumstances: tuple[str, ...], directory: Path, cleanup: ExitStack) -> None:
+    def __init__(self, circumstances: tuple[str, ...], host: str, directory: Path, cleanup: ExitStack) -> None:
         sandbox = Sandbox()
         cleanup.callback(sandbox.close)
         broker = sandbox.broker()
         broker.start_ready()
         environ = {"COMBINATION_CIRCUMSTANCES": " ".join(circumstances), "COMBINATION_DIRECTORY": str(directory)}
-        self._worker = sandbox.worker(broker, "tests.combination.worker_app:app", path=[ROOT], environ=environ)
+        self._worker = create_worker(sandbox, host, broker.address, "tests.combination.worker_app", environ=environ)
         self._worker.start()
         self.client = cleanup.enter_context(Client(broker.address))
         self.injector = CrashInjector(0)
@@ -143,7 +143,7 @@ class Stages:
             return
         if circumstances not in self._real:
             self.close()
-            self._real[circumstances] = RealStage(circumstances, self.directory, self._cleanup)
+            self._real[circumstances] = RealStage(circumstances, setup.host, self.directory, self._cleanup)
         client = self._real[circumstances].client
         try:
             yield self._real[circumstances]

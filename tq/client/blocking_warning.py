@@ -14,6 +14,9 @@ from typing import Any, Final
 from tq.errors import InvalidState
 from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library
+from tq.util.host_process import has_embedded_worker
+from tq.util.running_task import CURRENT_CONTEXT
+from tq.verdicts import Stopped
 
 WAIT_ALTERNATIVES: Final = (
     "`await handle.aresult()`, `await handle.acancel(wait=...)`, or `await client.wait()` with an AsyncClient"
@@ -37,9 +40,30 @@ class _CallerState(threading.local):
     """
 
     cancelled: threading.Event | None = None
+    stopped_fence: int | None = None  # The attempt for which `check_caller` has raised `Stopped`.
 
 
 CALLER: Final = _CallerState()
+
+
+def needs_caller_checks() -> bool:
+    """Return whether a wait in this thread must call ``check_caller`` periodically."""
+    return CALLER.cancelled is not None or has_embedded_worker()
+
+
+def check_caller() -> None:
+    """End a wait whose coroutine was cancelled, or whose task an embedded worker has stopped without an interrupt.
+
+    Like an interrupt, ``Stopped`` is raised once, so that the task's cleanup can still use the client.
+    """
+    if CALLER.cancelled is not None:
+        if CALLER.cancelled.is_set():
+            raise CallerGone
+        return
+    context = CURRENT_CONTEXT.get(None) if has_embedded_worker() else None
+    if context is not None and context.cancelled and CALLER.stopped_fence != context.fence:
+        CALLER.stopped_fence = context.fence
+        raise Stopped
 
 
 def call_for_coroutine(cancelled: threading.Event, call: Callable[[], Any]) -> Any:
@@ -91,7 +115,8 @@ def is_in_async_handler() -> bool:
 
     That is the case if it runs an event loop on which at least one ``async def`` task handler is in progress.
     """
-    return _ACTIVE_HANDLERS.count > 0 and is_in_event_loop()
+    is_host_code = has_embedded_worker() and CURRENT_CONTEXT.get(None) is None
+    return _ACTIVE_HANDLERS.count > 0 and not is_host_code and is_in_event_loop()
 
 
 def report_blocking_wait(alternatives: str) -> None:

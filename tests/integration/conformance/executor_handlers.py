@@ -11,8 +11,9 @@ from typing import Any
 
 import trio
 
-from tq.verdicts import Fatal, RetryAfter, Snooze
+from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped
 from tq.worker.context import Context, current
+from tq.worker.executors.interrupt import can_interrupt
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import Middleware, Outcome
 from tq.worker.resource_marker import resource
@@ -104,6 +105,8 @@ def hold(payload: bytes, ctx: Context) -> bytes:
     try:
         while True:
             threading.Event().wait(0.01)  # A synchronous handler can be interrupted here.
+            if ctx.cancelled and not can_interrupt():  # An embedded worker's handler must stop itself.
+                raise Stopped
     finally:
         path.write_text(f"cancelled={ctx.cancelled} lost={ctx.lost}")
 

@@ -5,6 +5,8 @@ The handlers are in ``executor_handlers.py``.
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,16 +14,20 @@ from typing import Any
 
 import pytest
 import trio
+from anyio.from_thread import start_blocking_portal
 
 from tests.integration.conformance.executor_handlers import EXECUTORS, table
 from tests.unit.worker.jobs import OutcomeRecorder, request_stop
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.sim.random import SeededRandom
-from tq.worker.attempts.attempt import Executor, RunningAttempt, StopReason
+from tq.worker.attempts.attempt import Executor, RunningAttempt, StopReason, no_successor
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
+from tq.worker.embedded.host_loop import HostLoopExecutor
+from tq.worker.embedded.host_process import adapt_host_process
 from tq.worker.executors.asyncio_loop import AsyncioExecutor
 from tq.worker.executors.coroutines import TrioExecutor
+from tq.worker.executors.interrupt import can_interrupt
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING
 from tq.worker.executors.threads import ThreadExecutor
@@ -61,12 +67,14 @@ async def until(condition: Any) -> None:
             await trio.sleep(0.002)
 
 
-@pytest.fixture(params=EXECUTORS)
+@pytest.fixture(params=[*EXECUTORS, *(f"embedded-{name}" for name in ("thread", "async", "asyncio"))])
 async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[Rig]:
-    name = request.param
+    is_embedded, _, name = request.param.rpartition("-")
     token, recorder = trio.lowlevel.current_trio_token(), OutcomeRecorder()
     handlers = table(name)
     with ExitStack() as stack:
+        if is_embedded:
+            stack.enter_context(adapt_host_process())
         if name != "process":
             values = create_resources(["db"], handlers.resources, stack)
             handlers = prepare_handlers(handlers, handlers.worker_middleware, values, child=False)
@@ -78,6 +86,11 @@ async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIte
                 executor = ProcessExecutor(recorder, nursery, TARGET, NO_RECYCLING, SeededRandom(7))
             case "async":
                 executor = TrioExecutor(recorder, nursery)
+            case "asyncio" if is_embedded:
+                portal = stack.enter_context(start_blocking_portal())
+                host = portal.call(asyncio.get_running_loop), portal.call(threading.get_ident), lambda: None
+                executor = HostLoopExecutor(recorder, token.run_sync_soon, lambda error: None, no_successor, *host)
+                executor.open({})
             case "asyncio":
                 executor = AsyncioExecutor(recorder, token.run_sync_soon, lambda error: None)
                 executor.open({})
@@ -140,7 +153,7 @@ async def test_stop_runs_cleanup_and_affects_only_its_attempt(rig: Rig, why: Sto
 
 
 async def test_handler_that_returns_despite_stop_completes(rig: Rig, tmp_path: Path) -> None:
-    if isinstance(rig.executor, (ThreadExecutor, ProcessExecutor)):
+    if isinstance(rig.executor, (ThreadExecutor, ProcessExecutor)) and can_interrupt():
         pytest.skip("these executors can raise Stopped at any point; their unit tests cover this")
     attempt = rig.start("outruns", str(tmp_path / "begun").encode())
     await until((tmp_path / "begun").exists)

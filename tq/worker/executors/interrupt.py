@@ -17,8 +17,6 @@ Callers must follow three rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 from tq.runtime.commits import is_committing
@@ -26,6 +24,7 @@ from tq.runtime.frames import frames_from, thread_frame
 from tq.runtime.standard_locks import standard_locks
 from tq.runtime.thread_interrupt import INJECTION, cancel_exception, is_in_critical_section, raise_in_thread
 from tq.system import RealClock
+from tq.util.host_process import has_embedded_worker
 from tq.util.interrupt_safe import Event, release_if_owned, release_own_locks
 from tq.verdicts import Stopped
 from tq.worker.commit_hooks import report_interrupted_commit, take_unsent
@@ -41,21 +40,11 @@ _CLOCK: Final = RealClock()
 
 class _State:
     count = 0
-    is_forbidden = False
 
 
 def can_interrupt() -> bool:
-    return not _State.is_forbidden and INJECTION.is_available()
-
-
-@contextmanager
-def forbid_interrupts() -> Iterator[None]:
-    """Make ``interrupt`` do nothing during the block, because this process cannot restart to repair its damage."""
-    _State.is_forbidden = True
-    try:
-        yield
-    finally:
-        _State.is_forbidden = False
+    """Return whether ``interrupt`` has an effect. An embedded worker could not restart to repair its damage."""
+    return not has_embedded_worker() and INJECTION.is_available()
 
 
 def interrupt(thread_id: int) -> None:

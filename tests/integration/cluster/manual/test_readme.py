@@ -35,6 +35,8 @@ def test_readme_examples_work(sandbox: Sandbox) -> None:
         for language, text in blocks(PAGE):
             if (language, text) == ("sh", "make cluster\n"):
                 make_cluster(reader)
+            elif text.startswith("$ python tasks.py"):  # The script uses only its own directory.
+                reader.console(f"$ export TQ_BROKERS=\n{text}$ export TQ_BROKERS={reader.address}\n")
             elif language == "sh":
                 reader.read((language, re.sub(r" +#.*", "", text)))
             else:
@@ -54,7 +56,7 @@ def test_readme_contains_the_tested_commands() -> None:
     prefixes = [
         command.split()[:2] for language, text in blocks(PAGE) if language == "console" for command, _ in commands(text)
     ]
-    assert {"tq dev", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
+    assert {"python tasks.py", "tq dev", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
         " ".join(prefix) for prefix in prefixes
     }
 

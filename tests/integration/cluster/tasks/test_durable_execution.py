@@ -12,6 +12,7 @@ from collections import Counter
 import pytest
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Sandbox, eventually, start_all
+from tests.support.embedded_host import create_worker
 from tq import Client, WaitTimeout
 
 PROGRAMS = ROOT / "docs" / "examples" / "durable_tasks"
@@ -51,8 +52,9 @@ def describe_saga(client: Client, id: str, order: str) -> str:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("host", ["worker", pytest.param("asyncio", marks=pytest.mark.release)])
 def test_each_order_has_one_idempotency_key_despite_kills(
-    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+    host: str, sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.syspath_prepend(PROGRAMS)
     program = importlib.import_module(MODULE)
@@ -65,7 +67,7 @@ def test_each_order_has_one_idempotency_key_despite_kills(
     start_all(nodes)
     addresses = ",".join(node.address for node in nodes)
     first, second = (
-        sandbox.worker(addresses, MODULE, "--concurrency", "50", name=name, path=[ROOT, PROGRAMS], environ=environ)
+        create_worker(sandbox, host, addresses, MODULE, concurrency=50, name=name, path=[PROGRAMS], environ=environ)
         for name in ("first", "second")
     )
     orders = [f"{kind}-{number}" for kind in (*DELIVERED_KINDS, *REFUNDED_KINDS) for number in range(ORDERS_PER_KIND)]

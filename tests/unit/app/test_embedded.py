@@ -1,0 +1,111 @@
+"""The rules of embedded mode that need no broker."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import pytest
+
+from tq import App, Client, InvalidRequest, resource
+from tq.app.embedded.loading import load_app
+from tq.broker.embedded.record import find_window_start_ms
+from tq.errors import ConfigError
+from tq.net.embedded.directory import create_queue
+from tq.protocol.addresses import parse
+from tq.statemachine.format_version import FORMATS
+from tq.system.queue_directory import BrokerRecord
+from tq.testing import inline
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    {
+        "data_dir": ["", 3, b"queue", "embedded:/queue"],
+        "concurrency": [-1, 1.5, True],
+        "drain": [-1, math.inf, math.nan, "5", None],
+        "resources": [["db"]],
+        "outbox": ["", True],
+    }.items(),
+)
+def test_invalid_option_is_rejected(name, values):
+    for value in values:
+        with pytest.raises(InvalidRequest, match=name):
+            App().embedded(**{name: value})
+
+
+def test_address_is_one_absolute_path():
+    assert parse("embedded:/a, b;c@d/") == [("embedded:/a, b;c@d", 0)]
+    assert parse("embedded:7379") == [("embedded", 7379)]
+    for wrong in ("embedded:queue", ["embedded:/a", "b:1"]):
+        with pytest.raises(InvalidRequest):
+            parse(wrong)
+
+
+@pytest.mark.parametrize("path", [None, ".", "notes.txt", "notes.txt/queue"])
+def test_unsuitable_directory_is_rejected(tmp_path, path):
+    (tmp_path / "notes.txt").touch()
+    with pytest.raises(ConfigError), App().embedded(path and tmp_path / path):
+        pass
+    assert os.listdir(tmp_path) == ["notes.txt"]
+
+
+def test_client_needs_an_existing_queue_of_its_own_user(tmp_path, monkeypatch):
+    with pytest.raises(ConfigError):
+        Client(f"embedded:{tmp_path}")
+    create_queue(f"embedded:{tmp_path}")
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(ConfigError, match="sudo"):
+        Client(f"embedded:{tmp_path}")
+
+
+def test_windows_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr("tq.portability.platforms.IS_WINDOWS", True)
+    with pytest.raises(ConfigError, match="Windows"):
+        App().embedded(tmp_path).start()
+
+
+def test_nothing_starts_under_a_test_broker(tmp_path):
+    app = App(edition=2027)
+    one = app.task(name="one")(lambda: 1)
+    with inline(app), app.embedded(tmp_path) as embedded:
+        assert (one.submit().result(), embedded.start().health_problem()) == (1, None)
+    assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("timeout", [None, 5])
+@pytest.mark.parametrize("option", ["unique", "order_key", "concurrency_key", "slots", "rate", "fair_key"])
+def test_timeout_that_can_break_exclusion_is_reported(option, timeout, caplog):
+    app = App(edition=2027)
+    limits = {"slots": app.limit("slots", concurrency=1), "rate": app.limit("rate", rate="1/s")}
+    options = {"limits": [limits[option]]} if option in limits else {option: "key"}
+
+    @app.task(timeout=timeout, **options)
+    def threaded() -> None: ...
+
+    @app.task(timeout=timeout, **options)
+    async def coroutine() -> None: ...
+
+    load_app(app, {})
+    assert (threaded.name in caplog.text) == bool(timeout and option not in ("rate", "fair_key"))
+    assert coroutine.name not in caplog.text
+
+
+def test_child_process_cannot_share_an_object():
+    app = App(edition=2027)
+
+    @app.task(executor="process")
+    def predict(model=resource()) -> None: ...
+
+    with pytest.raises(ConfigError, match="model"):
+        load_app(app, {"model": object()})
+
+
+@pytest.mark.parametrize(
+    ("changes", "start_ms"),
+    [({}, 100), ({"term": 3}, 500), ({"format": FORMATS[-1] - 1}, 500), ({"upgraded_ms": 900}, 500)],
+    ids=["restart", "downgrade without a record", "downgrade", "clock set back"],
+)
+def test_downgrade_window_continues_only_within_a_release(changes, start_ms):
+    previous = BrokerRecord(format=FORMATS[-1], term=4, upgraded_ms=100)._replace(**changes)
+    assert find_window_start_ms(previous, term=5, now_ms=500) == start_ms
