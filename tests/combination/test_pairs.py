@@ -43,3 +43,20 @@ def test_operations_behave_as_in_their_plain_runs(checker, circumstance, share):
 def test_task_that_records_its_children_for_a_cleanup_survives_a_crash_at_every_write(checker):
     case = Case(("await:child", "await:chain", "first:child"), ("crash", "wait-for-cleanup"))
     assert list(checker.check(case, one_run)) == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "circumstance",
+    [
+        "branches:gather",
+        "branches:task-group",
+        "in-time:shield",
+        "timeout:wait-for",
+        "continue-as-new:background",
+        "fatal",
+    ],
+)
+def test_branches_and_sagas_behave_the_same_on_a_hosts_loop(checker, circumstance):
+    case = Case(("step:compensated", "await:child", "first:child"), ("embedded:host-loop", circumstance))
+    assert list(checker.check(case, one_run)) == []

@@ -36,7 +36,7 @@ def select_brokers(app: Any, options: EmbeddedOptions) -> str:
 
     The address stays after the block, so that a late call reaches the same queue instead of the default port.
     """
-    configured = None if app.brokers is app._embedded_address else app.brokers
+    configured = None if app.brokers == app._embedded_address else app.brokers
     address: str | None = configured or os.environ.get("TQ_BROKERS") or options.address
     if address is None:
         raise ConfigError('`app.embedded()` needs a directory, as in `app.embedded("queue")`, or broker addresses.')

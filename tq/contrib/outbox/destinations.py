@@ -24,6 +24,7 @@ import attrs
 from tq.client.cluster_identity import Match, compare, restored_at_ms
 from tq.client.sync_client import Client
 from tq.contrib.outbox.rows import escape_unprintable
+from tq.protocol.addresses import split_addresses
 from tq.system import RealClock
 
 log = logging.getLogger("tq.outbox")
@@ -140,7 +141,7 @@ class Destinations:
             previous_check.match is Match.SAME or self._clock.monotonic_ms() - previous_check.at_ms < RECHECK_MS
         ):
             return previous_check
-        match = compare(client, destination.split(","), _CHECK_S)
+        match = compare(client, split_addresses(destination), _CHECK_S)
         if previous_check is not None and previous_check.match is Match.OTHER and match is not Match.SAME:
             # The addresses are known to belong to another cluster, and that stays true while they do not respond.
             match = Match.OTHER

@@ -15,6 +15,7 @@ from tests.integration.cluster.embedded import held_tasks
 from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, find_brokers, run_script, until
 from tests.integration.cluster.processes import eventually, find_free_ports
 from tq import App
+from tq.worker.lifecycle.sweeper import is_running
 
 DJANGO_SETTINGS = """
 import os
@@ -144,3 +145,31 @@ def test_unsuitable_script_is_rejected(tmp_path, script, subject):
     (tmp_path / "jobs.py").write_text("import tq\napp = tq.App(edition=2027)")
     assert subject in run_script(tmp_path, script).stderr.rpartition("ConfigError: ")[2].splitlines()[0]
     assert not find_brokers(tmp_path / "queue")
+
+
+CHILD_SCRIPT = """
+import os, subprocess, tq
+app = tq.App(edition=2027)
+
+@app.task(executor="process")
+def convert() -> None:
+    subprocess.run(["sh", "-c", "echo $$ > draft; mv draft pid; exec sleep 300"])
+
+if __name__ == "__main__":
+    with app.embedded("queue"):
+        convert.submit().result()
+elif not os.path.exists("fixed"):
+    import missing_library
+"""
+
+
+@pytest.mark.release
+def test_child_process_reports_its_import_error_and_its_programs_end_with_the_host(sandbox):
+    (sandbox.folder / "script.py").write_text(CHILD_SCRIPT)
+    host = sandbox.process("host", [sys.executable, "script.py"])
+    host.start()
+    eventually("the error is logged", lambda: "missing_library" in host.tail(), host, WAIT_S)
+    (sandbox.folder / "fixed").touch()
+    eventually("the program runs", (sandbox.folder / "pid").exists, host, WAIT_S)
+    host.kill()
+    until(lambda: not is_running(int((sandbox.folder / "pid").read_text())))

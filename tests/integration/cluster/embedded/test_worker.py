@@ -26,8 +26,11 @@ ONCE = Retry(max_attempts=1)
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory):
     path = tmp_path_factory.mktemp("embedded") / f"a long path, {'x' * 100}"
-    with App().embedded(path, concurrency=0):
-        yield path
+    with pytest.MonkeyPatch.context() as patch:  # A compensation waits for one lease.
+        patch.setenv("TQ_LEASES__LEASE_MS", "6000")
+        patch.setenv("TQ_LEASES__HEARTBEAT_MS", "500")
+        with App().embedded(path, concurrency=0):
+            yield path
 
 
 @pytest.fixture
