@@ -20,6 +20,7 @@ from tq.protocol.messages import Remember
 from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 
+ROOT = Path(__file__).parents[2]
 LEASE_S = 8
 SLOTS = 20
 
