@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from tests.integration.cluster.processes import eventually
 from tq import Client, Grant, Session
@@ -117,9 +118,9 @@ def submissions() -> None:
 def scattered() -> None:
     """Tasks that fit none of the store's free pages fill the disk, with the smallest watermark that is not reported."""
     with Sandbox("tq-small-") as sandbox:
-        broker = broker_on(sandbox, 460, SAFE_WATERMARK_BYTES // MIB)
+        broker = broker_on(sandbox, 160, SAFE_WATERMARK_BYTES // MIB)
         with Client(broker.address, timeout=120) as client:
-            for _ in range(120):
+            for _ in range(50):
                 specs = [TaskSpec("echo", bytes(60_000), queue=queue) for queue in "ab" * 15]
                 eventually("the broker accepts tasks", partial(accepts, client, specs), broker)
             client.cancel_where(queue="a")
@@ -127,6 +128,19 @@ def scattered() -> None:
             for size, batch in ((500_000, 20), (500_000, 1), (4_200, 1_000)):  # 4,200 bytes take two pages.
                 fill(client, size, batch)
                 restart(broker, kill=True)
+            client.cancel_where(state="pending")
+            client.purge_where(state="cancelled")
+            eventually("the broker accepts tasks again", partial(accepts, client, [TaskSpec("echo")]), broker)
+
+
+def small_tasks() -> None:
+    """Small tasks with random keys fill the disk, so that cancelling and purging them changes many pages."""
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 120, SAFE_WATERMARK_BYTES // MIB)
+        chance = Random(0)
+        with Client(broker.address, timeout=120) as client:
+            while accepts(client, [TaskSpec("echo", unique=chance.randbytes(64).hex()) for _ in range(1_000)]):
+                pass
             client.cancel_where(state="pending")
             client.purge_where(state="cancelled")
             eventually("the broker accepts tasks again", partial(accepts, client, [TaskSpec("echo")]), broker)
@@ -255,6 +269,7 @@ def lock_file() -> None:
 SCENARIOS: dict[str, Callable[[], None]] = {
     "submissions": submissions,
     "scattered": scattered,
+    "small_tasks": small_tasks,
     "crowd": crowd,
     "others": others,
     "lock_file": lock_file,

@@ -35,6 +35,7 @@ CHECKPOINT_COPYING_MS: Final = 2 * limits.SECOND_MS
 # A commit blocks the event loop, so a busy store commits sooner, unless a longer interval than the default is set.
 CHECKPOINT_BUSY_BYTES: Final = 2 * limits.MIB
 CHECKPOINT_BUSY_MS: Final = 100
+CHECKPOINT_LOW_DISK_BYTES: Final = 64 * limits.KIB
 
 
 class Replica:
@@ -112,6 +113,9 @@ class Replica:
         interval_ms = self._context.config.storage.checkpoint_ms
         if interval_ms <= limits.CHECKPOINT_MS_DEFAULT and self._context.store.dirty_bytes >= CHECKPOINT_BUSY_BYTES:
             interval_ms = min(interval_ms, CHECKPOINT_BUSY_MS)
+        # A checkpoint copies a whole page for each scattered change, so a large one may not fit on a nearly full disk.
+        if self._context.node.journal.is_disk_low and self._context.store.dirty_bytes >= CHECKPOINT_LOW_DISK_BYTES:
+            return copying_ms
         return max(interval_ms, slow_disk_ms, copying_ms)
 
     def checkpoint(self) -> None:

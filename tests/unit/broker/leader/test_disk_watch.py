@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
@@ -244,6 +245,18 @@ def test_low_disk_rejects_submissions_but_not_worker_requests():
     rig.disk.fill_after(2_000_000)
     rig.advance_ms(1_100)
     assert peer.submit(task(3)).items == [0]
+
+
+@pytest.mark.parametrize(("free_mib", "is_committed"), [(1_000, False), (40, True)])
+def test_checkpoints_are_small_while_the_disk_is_nearly_full(free_mib, is_committed):
+    settings = with_limits(disk_free_min_bytes=32 * MIB)
+    rig = BrokerRig(settings=attrs.evolve(settings, storage=attrs.evolve(settings.storage, checkpoint_ms=10_000)))
+    peer = rig.connect()
+    rig.disk.fill_after(free_mib * MIB)
+    rig.advance_ms(1_100)
+    peer.submit(task(1, payload=bytes(100_000)))
+    rig.tick()
+    assert (rig.store.dirty_bytes == 0) == is_committed
 
 
 def test_restart_compacts_the_log_before_a_checkpoint_needs_its_space():
