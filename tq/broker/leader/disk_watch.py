@@ -11,8 +11,8 @@ some.
   is for claims, cancellations and purges: LMDB writes new pages before it frees old ones, so nothing could be deleted
   on a full disk.
 - A large command must also fit on the disk itself, even if the store has unused space. LMDB needs adjacent pages for a
-  large value, and cannot reuse a page until two commits later, nor while a copy is open. A submission must leave the
-  whole reserve there. Results may use a quarter of it, so that the accepted tasks can finish.
+  large value, and cannot reuse a page until two commits later, nor while a copy is open. It must leave three quarters
+  of the reserve there. The last quarter lets submissions resume after results have filled the disk and were purged.
 - A leader with free space also rejects submissions if too few followers have space to commit them. Further entries
   would fill the other followers' disks and stop those nodes. An unreachable follower counts as full, but only while
   another follower is actually low on space.
@@ -122,7 +122,7 @@ class DiskWatch:
         self._next_check_ms = 0
         self._accepted_bytes = 0  # The size of the commands accepted since the last measurement.
         self._remeasure_after_bytes = 0  # How much can be accepted before measuring again.
-        # The space above the reserve that is certainly free, or infinity if the disk is not tight.
+        # What large commands may use without reclaiming space, or infinity if the disk is not tight.
         self._writable_bytes: float = inf
         # The free and reclaimable space above the reserve, or infinity while the disk is not low.
         self._bytes_above_reserve: float = inf
@@ -204,7 +204,7 @@ class DiskWatch:
             available_bytes = remaining_bytes + self._usage.reusable_bytes + self._usage.compactable_log_bytes
             self._is_low = available_bytes < low_threshold or remaining_bytes < self._reserve_bytes // 2
             unwritten_bytes_max = COPIES_MAX * pending_bytes + PAGE_ROUNDING * dirty_bytes
-            self._writable_bytes = self.free_bytes - unwritten_bytes_max - self._reserve_bytes
+            self._writable_bytes = self.free_bytes - unwritten_bytes_max - self._reserve_bytes * 3 // 4
             if self._is_low:
                 self._bytes_above_reserve = available_bytes - self._reserve_bytes
             headroom_bytes = min(available_bytes - watermark, self._writable_bytes)
@@ -261,10 +261,9 @@ class DiskWatch:
             # ``operations`` is the number of items in the command, so this tests whether the average item is large.
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
-                is_submission = isinstance(command, Submit)
-                size_max = (self._writable_bytes + (0 if is_submission else self._reserve_bytes // 4)) / COPIES_MAX
+                size_max = self._writable_bytes / COPIES_MAX
                 # Submissions need no further check here, because they are rejected earlier when a disk is low.
-                if not is_submission and (is_low or self._low_peers_free_bytes):
+                if not isinstance(command, Submit) and (is_low or self._low_peers_free_bytes):
                     follower_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
                     size_max = min(size_max, self._bytes_above_reserve / COPIES, follower_bytes / COPIES)
                 if size > size_max:

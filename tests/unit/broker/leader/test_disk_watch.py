@@ -166,12 +166,12 @@ def test_results_never_use_the_reserve():
     assert takes(watch, REPORT, 10 * MIB)
 
 
-@pytest.mark.parametrize(("command", "kept_mib"), [(SUBMIT, 32), (REPORT, 24)])
+@pytest.mark.parametrize("command", [SUBMIT, REPORT])
 @pytest.mark.parametrize(("unwritten", "unwritten_mib"), [({}, 0), ({"dirty": MIB}, 2), ({"coming": MIB}, 3)])
-def test_command_is_rejected_if_the_disk_cannot_hold_it(command, kept_mib, unwritten, unwritten_mib):
+def test_command_is_rejected_if_the_disk_cannot_hold_it(command, unwritten, unwritten_mib):
     """The store's unused pages may be scattered, and rounding to pages may double the size of each value."""
     disk = SimDisk()
-    disk.fill_after((30 + kept_mib + unwritten_mib) * MIB)
+    disk.fill_after((30 + unwritten_mib) * MIB + MARK // 2 * 3 // 4)
     watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40, **unwritten))
     assert not watch.is_low
     assert takes(watch, command, 10 * MIB)
