@@ -21,6 +21,7 @@ REAL_TIME = [
     "tests/integration/celery_guide/*",
     "tests/integration/cluster/*",
     "tests/system/deploy/*",
+    "tests/tools/peers/embedded/measure.py",
     "tests/tools/peers/tasks.py",
     "tests/tools/sizing.py",
     "tests/tools/soak/*",

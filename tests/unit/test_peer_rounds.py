@@ -1,5 +1,7 @@
 """Tests how the comparison with other systems alternates its measurements and computes ratios."""
 
+from math import nan
+
 from tests.tools.peers import rounds
 
 
@@ -21,3 +23,9 @@ def test_alternate_reverses_every_second_round():
 def test_ratio_compares_figures_from_the_same_round():
     # The ratio of the two medians would be 1.00.
     assert rounds.format_ratio([10, 20, 90], [20, 10, 30]) == "2.00 (0.50–3.00)"
+
+
+def test_missing_feature_and_negative_difference_have_no_ratio():
+    results = {"tq": [[6, 4, 2], [6, 4, 2]], "peer": [[2, nan, -1], [4, nan, 3]]}
+    _heading, _rule, *rows = rounds.format_by_measurement(results, dict.fromkeys("abc", ".0f"))
+    assert rows == ["| a | 6 | 3 | 2.25 (1.50–3.00) |", "| b | 4 | – | – |", "| c | 2 | 1 | – |"]

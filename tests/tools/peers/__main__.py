@@ -15,6 +15,7 @@ from itertools import chain
 from tests.tools.peers import calls, clusters, startup, tasks
 from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
 from tests.tools.peers.coroutines import measure as coroutines
+from tests.tools.peers.embedded import measure as embedded
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tests.tools.performance import readme
@@ -27,6 +28,7 @@ PARTS = {
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "asyncio": (coroutines.table, "peers on asyncio", ("redis-server",)),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
+    "embedded": (embedded.table, "embedded peers", ()),
     "calls": (calls.table, "calls", ()),
     "startup": (startup.table, "startup", ()),
 }

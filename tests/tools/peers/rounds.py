@@ -6,6 +6,7 @@ the other. Each round therefore measures every system once, and ratios are compu
 
 from __future__ import annotations
 
+import math
 import statistics
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -42,6 +43,24 @@ def format_ratios(results: Results, pairs: Sequence[tuple[str, str]], headings: 
     for ours, theirs in pairs:
         our_columns, their_columns = zip(*results[ours], strict=True), zip(*results[theirs], strict=True)
         yield format_row([f"{ours} ÷ {theirs}", *map(format_ratio, our_columns, their_columns)])
+
+
+def format_by_measurement(results: Results, rows: Mapping[str, str]) -> Iterator[str]:
+    """Yield a Markdown table with a row for each measurement: the medians, and the first system's ratios to the others.
+
+    ``rows`` maps each label to its number format. A figure of NaN means that the system lacks the feature.
+    """
+    ours, *peers = results
+    yield from format_heading(["Measurement", *results, *(f"{ours} ÷ {peer}" for peer in peers)])
+    for index, (label, number_format) in enumerate(rows.items()):
+        values = {name: [figures[index] for figures in rounds] for name, rounds in results.items()}
+        medians = map(statistics.median, values.values())
+        cells = ["–" if math.isnan(median) else format(median, number_format) for median in medians]
+        for peer in peers:
+            # Noise can make a difference zero or negative, and its ratio meaningless.
+            has_ratio = all(value > 0 for value in values[ours] + values[peer])
+            cells.append(format_ratio(values[ours], values[peer]) if has_ratio else "–")
+        yield format_row([label, *cells])
 
 
 def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:

@@ -6,26 +6,19 @@ Run it with ``make bench-docs`` on an idle machine. Five rounds take about 15 mi
 from __future__ import annotations
 
 import argparse
-import tempfile
 from collections.abc import Iterable
 from functools import partial
-from pathlib import Path
 
 from tests.tools.peers.common import PERFORMANCE_PAGE
 from tests.tools.performance import capacity, chart, readme, steady
-from tq.bench import host_info, report
+from tests.tools.performance.common import describe_run
+from tq.bench import report
 from tq.bench.processes import interrupt_on_sigterm
 
 
 def write_table(name: str, lines: Iterable[str]) -> None:
     markers = f"<!-- {name}: begin (written by make bench-docs) -->", f"<!-- {name}: end -->"
     report.write_between(PERFORMANCE_PAGE, "\n".join(lines), *markers)
-
-
-def describe_run(round_count: int) -> list[str]:
-    with tempfile.TemporaryDirectory() as folder:
-        hardware, _load, software, disk = host_info.gather(Path(folder)).format_lines()
-    return ["", f"{round_count} rounds · {hardware} · {disk} ·", software]
 
 
 def publish_capacity(round_count: int) -> None:

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import math
 import statistics
+import tempfile
 from collections.abc import Sequence
+from pathlib import Path
 
+from tq.bench import host_info
 from tq.bench.measurements import format_figure
 
 CLUSTERS = {"One node": 1, "Three nodes": 3}
 SECONDS = 3.0
+
+
+def describe_run(round_count: int) -> list[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        hardware, _load, software, disk = host_info.gather(Path(folder)).format_lines()
+    return ["", f"{round_count} rounds · {hardware} · {disk} ·", software]
 
 
 def format_spread(values: Sequence[float]) -> str:

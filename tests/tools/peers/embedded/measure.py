@@ -1,0 +1,149 @@
+"""Measures each embedded queue's speed and cost to its host. docs/internals/benchmarks.md has the method."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from importlib.metadata import version
+from math import nan
+from typing import NamedTuple
+
+from tests.tools.peers import rounds
+from tests.tools.peers.embedded import STEPS
+from tests.tools.peers.embedded.service import Service, run_service
+from tests.tools.performance.common import describe_run
+from tq.bench.measurements import get_percentile
+from tq.bench.processes import Sandbox
+
+FEW_SLOTS, MANY_SLOTS = 4, 32
+IDLE_SECONDS = 1.0
+BACKLOG_SECONDS = 1.0
+WARM_UP_RUNS = MANY_SLOTS * STEPS
+REQUEST_PAUSE_SECONDS = 0.002
+PERCENTILES = (0.5, 0.95)
+
+
+class System(NamedTuple):
+    """A queue under test. A durable one has steps, and resumes interrupted tasks."""
+
+    adapter: str
+    processes: int
+    is_durable: bool
+
+
+SYSTEMS = {
+    "tq": System("on_tq", processes=2, is_durable=True),
+    "DBOS": System("on_dbos", processes=1, is_durable=True),
+    "Huey": System("on_huey", processes=1, is_durable=False),
+}
+ROWS = {
+    "Idle memory above the bare application (MiB of PSS)": ".0f",
+    "CPU time to start the application and finish one task (s)": ".2f",
+    "Time to restart and resume after SIGKILL (s)": ".1f",
+    f"Backlog, {FEW_SLOTS} threads (tasks/s)": ",.0f",
+    f"Durable steps, {FEW_SLOTS} threads (steps/s)": ",.0f",
+    f"Backlog, {MANY_SLOTS} threads (tasks/s)": ",.0f",
+    f"Durable steps, {MANY_SLOTS} threads (steps/s)": ",.0f",
+    **{f"Request latency added by a busy worker, p{share * 100:.0f} (ms)": ".1f" for share in PERCENTILES},
+}
+
+
+def table(only: str, round_count: int) -> Iterator[str]:
+    bare_mib = _measure_bare_memory()
+    measurements = {name: partial(_measure, system, bare_mib) for name, system in SYSTEMS.items() if only in name}
+    yield from rounds.format_by_measurement(rounds.alternate(measurements, round_count), ROWS)
+    versions = " · ".join(f"{name} {version(name)}" for name in ("dbos", "huey", "fastapi", "uvicorn"))
+    yield from describe_run(round_count)
+    yield f"· {versions} · SQLite {sqlite3.sqlite_version}"
+
+
+def _measure_bare_memory() -> float:
+    with Sandbox("tq-peers-") as sandbox:
+        _initialize(sandbox, "on_nothing")
+        with run_service(sandbox, "on_nothing", FEW_SLOTS) as service:
+            service.post("/run")
+            _measure_idle_latencies(service)
+            return service.read_pss_mib()
+
+
+def _measure(system: System, bare_mib: float) -> rounds.Figures:
+    with Sandbox("tq-peers-") as sandbox:
+        _initialize(sandbox, system.adapter)
+        with run_service(sandbox, system.adapter, FEW_SLOTS) as service:
+            service.post("/run")
+            cpu_seconds = service.read_cpu_seconds()
+            idle_ms = _measure_idle_latencies(service)
+            added_mib = service.read_pss_mib() - bare_mib
+            assert len(service.list_processes()) == system.processes, "a detached process would not be counted"
+            rates = _measure_rates(service, system)
+            busy_ms = _measure_busy_latencies(service, _size_backlog(rates[0]))
+            if system.is_durable:
+                service.post(f"/hold/steps?count={STEPS}")
+                service.post("/started")
+        resume_seconds = _measure_resumption(sandbox, system) if system.is_durable else nan
+    with Sandbox("tq-peers-") as sandbox, run_service(sandbox, system.adapter, MANY_SLOTS) as service:
+        service.post("/run")
+        rates += _measure_rates(service, system)
+    added_ms = [get_percentile(busy_ms, share) - get_percentile(idle_ms, share) for share in PERCENTILES]
+    return [added_mib, cpu_seconds, resume_seconds, *rates, *added_ms]
+
+
+def _initialize(sandbox: Sandbox, adapter: str) -> None:
+    """Create the database and compile the modules, which later starts do not repeat."""
+    with run_service(sandbox, adapter, FEW_SLOTS) as service:
+        service.post("/run")
+        service.host.stop()
+
+
+def _measure_resumption(sandbox: Sandbox, system: System) -> float:
+    started = time.perf_counter()
+    with run_service(sandbox, system.adapter, FEW_SLOTS) as service:
+        service.post("/started")
+        return time.perf_counter() - started
+
+
+def _measure_rates(service: Service, system: System) -> list[float]:
+    return [_measure_rate(service, "tasks"), _measure_rate(service, "steps") if system.is_durable else nan]
+
+
+def _measure_rate(service: Service, kind: str) -> float:
+    """Return the tasks or steps per second. A warm-up sizes the backlog, so that a slow disk does not prolong it."""
+
+    def run_backlog(count: int) -> float:
+        service.post(f"/hold/{kind}?count={count}")
+        return count / service.post("/release")
+
+    return run_backlog(_size_backlog(run_backlog(WARM_UP_RUNS)))
+
+
+def _size_backlog(rate: float) -> int:
+    return max(WARM_UP_RUNS, round(rate * BACKLOG_SECONDS / STEPS) * STEPS)
+
+
+def _measure_idle_latencies(service: Service) -> list[float]:
+    deadline = time.perf_counter() + IDLE_SECONDS
+    return _measure_latencies(service, until=lambda: time.perf_counter() > deadline)
+
+
+def _measure_busy_latencies(service: Service, task_count: int) -> list[float]:
+    service.post(f"/hold/tasks?count={task_count}")
+    with ThreadPoolExecutor(1) as pool:
+        backlog = pool.submit(service.post, "/release")
+        latencies = _measure_latencies(service, until=backlog.done)
+        backlog.result()
+    return latencies
+
+
+def _measure_latencies(service: Service, until: Callable[[], bool]) -> list[float]:
+    """Return the sorted latencies of empty requests, in milliseconds."""
+    latencies = []
+    with service.connect() as connection:
+        while not until():
+            time.sleep(REQUEST_PAUSE_SECONDS)
+            started = time.perf_counter()
+            service.post_on(connection, "/ping")
+            latencies.append((time.perf_counter() - started) * 1000)
+    return sorted(latencies)

@@ -1,0 +1,31 @@
+"""The body of every system's tasks and steps. It counts its runs, and a gate blocks it while a backlog is submitted."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+
+
+class Work:
+    def __init__(self) -> None:
+        self.started, self.gate, self.finished = threading.Event(), threading.Event(), threading.Event()
+        self._remaining = itertools.count(-1, -1)
+        self.gate.set()
+
+    def hold(self, runs: int) -> None:
+        """Close the gate, and set ``finished`` after this many further runs."""
+        for event in (self.started, self.gate, self.finished):
+            event.clear()
+        self._remaining = itertools.count(runs - 1, -1)
+
+    def run(self) -> int:
+        if not self.started.is_set():
+            self.started.set()
+        if not self.gate.is_set():
+            self.gate.wait()
+        if next(self._remaining) == 0:
+            self.finished.set()
+        return 1  # Huey does not store a result of None.
+
+
+work = Work()
