@@ -1,9 +1,10 @@
 """The command that ``tq/net/embedded/launch.py`` runs."""
 
-import gc
 import os
 import signal
 import sys
+
+from tq.broker.embedded.lean_imports import lean_imports
 
 if __name__ == "__main__":
     # A supervisor signals all of a service's processes, but the workers need the broker until they have drained.
@@ -12,9 +13,6 @@ if __name__ == "__main__":
     root, start_lock, relation = sys.argv[1:4]
     if relation == "detached" and os.fork():
         os._exit(0)
-    gc.disable()  # Imports create no garbage.
-    from tq.broker.embedded.main import main
-
-    gc.freeze()
-    gc.enable()
+    with lean_imports():
+        from tq.broker.embedded.main import main
     sys.exit(main(root, int(start_lock)))
