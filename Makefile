@@ -37,7 +37,7 @@ PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durat
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
-		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py) \
+		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py embedded) \
 	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
 # These use the interpreter's frames, bytecode and annotations.
 QUICK_WORKER_TESTS := -m 'not (slow or hypothesis)' tests/unit/runtime tests/unit/app/durable tests/unit/app/serialization \
@@ -192,7 +192,7 @@ test-bounds: $(INSTALLED)  ## test tq with the lowest and with the newest allowe
 	$(BIN)/python -m tests.tools.dependency_bounds
 
 containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
-	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
+	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_embedded.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
 
 kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/operations/kubernetes.md
 	TQ_KUBERNETES=1 $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/kubernetes
