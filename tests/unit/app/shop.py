@@ -12,6 +12,7 @@ from tq.testing import memory_broker
 
 ONCE = Retry(max_attempts=1)
 WORK_S = 5
+STOP_S_MAX = 15
 
 
 class Shop:
@@ -20,6 +21,7 @@ class Shop:
     def __init__(self, edition=2027):
         self.app, self.broken = App(edition=edition), set()
         self.started_s, self.stopped_s = {}, {}
+        self._is_closing = False
 
         @self.app.task(name="work", runtime="trio", retry=ONCE)
         async def work(name: str, stop_s: float) -> str:
@@ -27,7 +29,7 @@ class Shop:
             try:
                 await trio.sleep(WORK_S)
             except trio.Cancelled:
-                with trio.CancelScope(shield=True):
+                with trio.CancelScope(shield=not self._is_closing):
                     await trio.sleep(stop_s)
                 self.stopped_s[name] = self.now_s
                 raise
@@ -63,3 +65,6 @@ class Shop:
             self.client, self.advance, self._start = self.broker.client, self.broker.advance, self.broker.now
             self.broker.run(self.app, concurrency=8)
             yield self
+            # The test broker would abandon the event loop of a handler that is still stopping.
+            self._is_closing = True
+            self.advance(STOP_S_MAX)
