@@ -87,6 +87,8 @@ class BrokerProcess:
         self.is_stop_forced = False  # A second signal has arrived, so the shutdown does not wait.
         self.is_plaintext_exposed = tls is None and addresses.is_exposed("node.listen", config.node.listen)
         self.certificates = CertificateMonitor(config, tls, peers, clock)
+        # Each function returns HTTP routes that exist while this node has a broker.
+        self.route_builders = [broker_routes]
         self.endpoints = health.HealthEndpoints(bootstrap_routes(identity), tls, self._visible_queues_without_broker)
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
 
@@ -276,7 +278,8 @@ class BrokerProcess:
             self._log_start(broker)
             self.broker = broker
             stack.callback(self._detach_broker)
-            self.endpoints.routes.update(broker_routes(broker))
+            for build_routes in self.route_builders:
+                self.endpoints.routes.update(build_routes(broker))
             self.endpoints.visible_queues = lambda key: visible_queues(broker.authenticator.authenticate_http(key))
             async with trio.open_nursery() as nursery:
                 before_turn = self.systemd.watch(node, broker.before_turn)

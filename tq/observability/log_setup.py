@@ -20,7 +20,7 @@ import os
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Final, Protocol
@@ -39,6 +39,7 @@ from tq.observability.log_format import (
     values_of,
     with_fields,
 )
+from tq.observability.log_state import PrintBuffer, current_settings, record_settings
 from tq.util.interrupt_safe import new_lock, release_if_owned
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import escape_json_controls
@@ -82,7 +83,8 @@ def configure(
     for name, value, choices in (("level", level, LEVELS), ("format", format_, FORMATS)):
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
-    _Settings.level_and_format, _Settings.fields, _Settings.line_filter = (level, format_), fields, line_filter
+    record_settings(level, format_)
+    _Settings.fields, _Settings.line_filter = fields, line_filter
     _Settings.render = _JSON_RENDERER if format_ == "json" else TextRenderer(colours=has_colours())
     writer = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
     structlog.configure(
@@ -102,21 +104,15 @@ def configure(
 class _Settings:
     """The log settings of this process, as passed to ``configure``."""
 
-    level_and_format: Sequence[str] = ()
     fields: Callable[[], Mapping[str, str]] = dict
     line_filter: LineFilter | None = None
     lines: LineWriter | None = None
     render: Callable[[Mapping[str, Any]], str] = _JSON_RENDERER
 
 
-def current_settings() -> Sequence[str]:
-    """Return the level and the format, for a child process. Empty if logging is not configured."""
-    return _Settings.level_and_format
-
-
 def is_json() -> bool:
     """Return whether this process has configured its log to use the JSON format."""
-    return "json" in _Settings.level_and_format
+    return "json" in current_settings()
 
 
 def has_colours() -> bool:
@@ -331,13 +327,6 @@ def redirect_output_to_json() -> None:
     sys.unraisablehook = lambda args: uncaught(args.exc_type, args.exc_value, args.exc_traceback)
 
 
-def flush_printed() -> None:
-    """Write this thread's unfinished printed lines to a JSON log."""
-    for stream in (sys.stdout, sys.stderr):
-        if type(stream) is JsonStream:
-            stream.flush()
-
-
 class _PartialLine(threading.local):
     """A thread's unfinished line, and the fields and context of the task that began it."""
 
@@ -346,7 +335,7 @@ class _PartialLine(threading.local):
     context: contextvars.Context
 
 
-class JsonStream(io.TextIOBase):
+class JsonStream(io.TextIOBase, PrintBuffer):
     """A replacement for standard output or error that converts text to JSON log lines, unless it is JSON already."""
 
     encoding = "utf-8"

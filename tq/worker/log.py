@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tq.model.enums import FAIL
-from tq.observability import log_bridge, log_setup
+from tq.observability import log_state
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, attach_log
 from tq.runtime.capability import Capability
 from tq.system import RealClock
@@ -16,6 +16,9 @@ from tq.worker.attempts.outcomes import MISMATCHED
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.writer import NeedsUpgrade
 from tq.worker.logger import get_log
+
+if TYPE_CHECKING:
+    from tq.observability.log_setup import RawStream
 
 STEP_NAMES_MAX = 10
 _CLOCK = RealClock()
@@ -27,13 +30,15 @@ class _State:
     mirror: Callable[[int, str, int], None] | None = None
 
 
-def configure_logging(level: str, format_: str, raw: log_setup.RawStream | None = None) -> None:
+def configure_logging(level: str, format_: str, raw: RawStream | None = None) -> None:
     """Configure logging in a worker or in one of its child processes, before the application is imported.
 
     Each line that a task logs or prints is labelled with the task and counted against its log rate limit. The task's
     latest lines are also kept, to be stored with its error. ``raw`` is the output stream, and defaults to standard
     error.
     """
+    from tq.observability import log_bridge, log_setup  # An embedded worker needs neither these nor structlog.
+
     # The two callbacks return the fields that identify the task, and apply the rate limit while keeping the latest
     # lines.
     log_setup.configure(level, format_, current_task_fields, raw, admit_and_capture)
@@ -107,7 +112,7 @@ def _get_capture(context: AttemptContext) -> LogCapture:
 def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return a finished attempt's outcome, with its most recent log lines attached to the error if it failed."""
     # Log any text that the task printed without a final newline.
-    log_setup.flush_printed()
+    log_state.flush_printed()
     capture = context.log_capture
     if capture is None:
         return outcome
@@ -189,7 +194,7 @@ def report_dropped_lines(context: AttemptContext, count: int = 0) -> None:
         count += context.log_capture.take_dropped()
     if count:
         # If the log level is "error", a warning would be invisible, so log an error instead.
-        is_warning_hidden = "error" in log_setup.current_settings()
+        is_warning_hidden = "error" in log_state.current_settings()
         log = get_log().error if is_warning_hidden else get_log().warning
         # Log in an empty context, so that this line is not attributed to the task and dropped too.
         contextvars.Context().run(

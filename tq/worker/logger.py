@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import structlog
-
 LOGGER_NAME = "tq.worker"
 
 
@@ -23,15 +21,21 @@ def get_log() -> Any:
 
     Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
     """
-    return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
+    return _get_structlog_logger() if _State.log is None else _State.log
 
 
 @contextmanager
 def pinned_logger(log: Any = None) -> Iterator[None]:
     """Pin the worker's logger to ``log`` or to the current structlog configuration, which the app may then change."""
     # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
-    previous, _State.log = _State.log, structlog.get_logger(LOGGER_NAME).bind() if log is None else log
+    previous, _State.log = _State.log, _get_structlog_logger().bind() if log is None else log
     try:
         yield
     finally:
         _State.log = previous
+
+
+def _get_structlog_logger() -> Any:
+    import structlog  # An embedded worker pins another logger, and does not need this package.
+
+    return structlog.get_logger(LOGGER_NAME)

@@ -376,11 +376,11 @@ os.wait()
 
 def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
-from tq.observability import log_setup
+from tq.observability import log_bridge, log_setup
 class Pipe:
     def write(self, data): return os.sched_yield() or os.write(2, data[:256])
 log_setup.configure('info', 'json', raw=Pipe())
-worker_log.log_bridge.stdlib_hooks.install()
+log_bridge.stdlib_hooks.install()
 start = threading.Barrier(4)
 calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] \
 for each in (log, slog, log, slog)]

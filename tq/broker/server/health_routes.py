@@ -1,15 +1,11 @@
-"""The HTTP routes of a node's health probes and metrics."""
+"""The HTTP routes of a node's health probes."""
 
 from __future__ import annotations
-
-from collections.abc import Generator
 
 from tq.auth.permissions import Permission, QueueScope
 from tq.broker.broker import Broker
 from tq.broker.core.principal import Principal
 from tq.broker.server import health
-from tq.broker.stats.prometheus import render_metrics
-from tq.observability.metrics import Encoder
 from tq.raft.membership.bootstrap import Identity
 
 
@@ -27,14 +23,7 @@ def bootstrap_routes(identity: Identity) -> health.Routes:
 
 
 def broker_routes(broker: Broker) -> health.Routes:
-    """Return the HTTP handlers for ``/metrics`` and the liveness and readiness probes of a running broker."""
-
-    def metrics(request: health.HttpRequest) -> Generator[None, None, health.HttpResponse]:
-        encoder = Encoder(request.accept)
-        # Rendering yields between chunks, so that other clients are served. ``request.visible`` has the queues that the
-        # caller may see.
-        body = yield from render_metrics(encoder, broker.statistics, broker.status, broker.leadership, request.visible)
-        return 200, encoder.content_type, body
+    """Return the HTTP handlers for the liveness and readiness probes of a running broker."""
 
     def ready(_request: health.HttpRequest) -> health.HttpResponse:
         status = 200 if broker.is_ready else 503
@@ -43,7 +32,6 @@ def broker_routes(broker: Broker) -> health.Routes:
         )
 
     return {
-        "/metrics": metrics,
         "/health/live": lambda _request: health.json_response(200, {"live": True}),
         "/health/ready": ready,
     }
