@@ -52,26 +52,24 @@ ROWS = {
 
 
 def table(only: str, round_count: int) -> Iterator[str]:
-    bare_mib = _measure_bare_memory()
-    measurements = {name: partial(_measure, system, bare_mib) for name, system in SYSTEMS.items() if only in name}
+    measurements = {name: partial(_measure, system) for name, system in SYSTEMS.items() if only in name}
     yield from rounds.format_by_measurement(rounds.alternate(measurements, round_count), ROWS)
     versions = " · ".join(f"{name} {version(name)}" for name in ("dbos", "huey", "fastapi", "uvicorn"))
     yield from describe_run(round_count)
     yield f"· {versions} · SQLite {sqlite3.sqlite_version}"
 
 
-def _measure_bare_memory() -> float:
-    with Sandbox("tq-peers-") as sandbox:
-        _initialize(sandbox, "on_nothing")
-        with run_service(sandbox, "on_nothing", FEW_SLOTS) as service:
-            service.post("/run")
-            _measure_idle_latencies(service)
-            return service.read_pss_mib()
+def _measure_bare_memory(sandbox: Sandbox) -> float:
+    """Return the baseline, which drifts as unrelated processes share the application's libraries."""
+    with run_service(sandbox, "on_nothing", FEW_SLOTS) as service:
+        service.post("/run")
+        return service.read_pss_mib()
 
 
-def _measure(system: System, bare_mib: float) -> rounds.Figures:
+def _measure(system: System) -> rounds.Figures:
     with Sandbox("tq-peers-") as sandbox:
         _initialize(sandbox, system.adapter)
+        bare_mib = _measure_bare_memory(sandbox)
         with run_service(sandbox, system.adapter, FEW_SLOTS) as service:
             service.post("/run")
             cpu_seconds = service.read_cpu_seconds()
