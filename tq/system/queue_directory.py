@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
@@ -77,6 +77,7 @@ class BrokerRecord(NamedTuple):
         format: The newest log format that it supports.
         term: The Raft term in which it started to serve.
         upgraded_ms: The Unix time at which the downgrade window began.
+        paths: The latest locations of the directory, newest first. Waiting outbox rows can name an earlier one.
     """
 
     version: str = ""
@@ -84,6 +85,7 @@ class BrokerRecord(NamedTuple):
     format: int = 0
     term: int = 0
     upgraded_ms: int = 0
+    paths: Sequence[str] = ()
 
     def merge_settings(self, environ: Mapping[str, str]) -> dict[str, str]:
         """Return the stored settings, updated from the environment. An empty value restores the default."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from typing import Final
 
 import structlog
 
@@ -17,13 +18,17 @@ from tq.system.queue_directory import RECORD, BrokerRecord, QueueDirectory
 from tq.util import atomic_write
 from tq.version import VERSION
 
+PATHS_MAX: Final = 16
+
 
 def record_start(directory: QueueDirectory, settings: Mapping[str, str], broker: Broker, clock: Clock) -> None:
     """Continue the stored downgrade window, and store the record of a broker that has started to serve."""
     now_ms, term = clock.wall_ms(), broker.node.term
-    upgraded_ms = find_window_start_ms(directory.read_record(), term, now_ms)
+    previous = directory.read_record()
+    upgraded_ms = find_window_start_ms(previous, term, now_ms)
     broker.remote_nodes.format_gate.set_upgrade_age(now_ms - upgraded_ms)
-    record = BrokerRecord(VERSION, settings, FORMATS[-1], term, upgraded_ms)
+    paths = list(dict.fromkeys([directory.root, *previous.paths]))[:PATHS_MAX]
+    record = BrokerRecord(VERSION, settings, FORMATS[-1], term, upgraded_ms, paths)
     try:
         atomic_write.replace(directory.path(RECORD), json.dumps(record._asdict()).encode())
     except OSError as error:  # A broker on a full disk must still serve, so that tasks can be purged.

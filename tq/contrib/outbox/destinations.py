@@ -24,7 +24,7 @@ import attrs
 from tq.client.cluster_identity import Match, compare, restored_at_ms
 from tq.client.sync_client import Client
 from tq.contrib.outbox.rows import escape_unprintable
-from tq.protocol.addresses import split_addresses
+from tq.protocol.addresses import is_embedded, split_addresses
 from tq.system import RealClock
 
 log = logging.getLogger("tq.outbox")
@@ -160,6 +160,11 @@ def _explain(match: Match, destination: str) -> str:
     held = f"rows submitted for the brokers {destination} stay in the outbox"
     if match is Match.OTHER:
         return f"{held}, because those addresses belong to another cluster. Run a relay for that cluster"
+    if is_embedded(destination):
+        return (
+            f"{held}, because this relay serves another queue. Run a relay for that directory. If this queue is a copy "
+            "that replaces it, delete or rename the original"
+        )
     reason = (
         "no broker responds at those addresses"
         if match is Match.UNREACHABLE

@@ -6,8 +6,10 @@ import json
 import os
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import httpx2
@@ -19,6 +21,7 @@ from tests.integration.cluster.processes import eventually, find_free_ports, sta
 from tests.integration.upgrade.stored import FOLDER as STORED
 from tq import App
 from tq.bench.processes import TQ_COMMAND
+from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.errors import ConfigError
 from tq.limits import DOWNGRADE_WINDOW_MS_DEFAULT
 from tq.net.embedded.shared_broker import SharedBroker, block_on
@@ -112,6 +115,25 @@ def test_other_users_cannot_reach_the_queue(sandbox, tmp_path):
         assert http.get("/queues").is_success
         web.stop()
         assert tq_within("dev", brokers=address).returncode
+
+
+def test_outbox_rows_follow_a_moved_queue_but_not_a_copy(tmp_path):
+    url, first, second = f"sqlite:///{tmp_path}/shop.db", tmp_path / "first", tmp_path / "second"
+
+    def relay() -> list[str]:
+        Relay(url, app).send()
+        return [task.id for task in app.client.list().tasks]
+
+    create_tables(url)
+    with app.embedded(first, concurrency=0), closing(sqlite3.connect(tmp_path / "shop.db")) as db, db, outbox(db):
+        id = one.submit().id
+        one.submit()
+        db.execute("UPDATE tq_outbox SET type = type || '-unrelated' WHERE seq = (SELECT MAX(seq) FROM tq_outbox)")
+    shutil.copytree(first, second)
+    with app.embedded(second, concurrency=0):
+        assert relay() == []
+        shutil.rmtree(first)
+        assert relay() == [id]
 
 
 @pytest.mark.release
