@@ -7,7 +7,7 @@ to be, because the other process can import the same module. They are therefore 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Self
@@ -35,20 +35,25 @@ def find_import_path(value: object, likely_path: tuple[str, str]) -> tuple[str, 
     if _look_up(*likely_path) is value:
         return likely_path
     path = None
-    for module, module_globals in [
-        (name, getattr(module, "__dict__", {})) for name, module in list(sys.modules.items())
-    ]:
-        name = next((name for name, candidate in list(module_globals.items()) if candidate is value), None)
-        if name is not None:
-            path = module, name
-            if module not in MAIN_MODULES:  # Prefer a real module, because `__main__` differs between processes.
-                break
+    for path in find_variables(value):
+        if path[0] not in MAIN_MODULES:  # Prefer a real module, because `__main__` differs between processes.
+            break
     if path is None:
         raise TypeError(
             f"cannot pickle {value!r}: another process can find it only at the top level of a module. Move it there, "
             "or send the task's ID and use `app.handle(id)`."
         )
     return path
+
+
+def find_variables(value: object) -> Iterator[tuple[str, str]]:
+    """Yield the ``(module, name)`` of the first top-level variable that holds ``value`` in each imported module."""
+    for module, module_globals in [
+        (name, getattr(module, "__dict__", {})) for name, module in list(sys.modules.items())
+    ]:
+        name = next((name for name, candidate in list(module_globals.items()) if candidate is value), None)
+        if name is not None:
+            yield module, name
 
 
 def _look_up(module: str, name: str) -> object:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from typing import Any, Final
 
 from tq.app.import_paths import MAIN_MODULES, find_import_path, module_name
@@ -92,7 +95,18 @@ def _to_importable(module: str) -> str:
             "session. Move the app and the task to a module."
         )
     _check_main_guard()
-    return main.__spec__.name if main.__spec__ else module_name(module, None, main.__file__)
+    name = module_name(module, main.__spec__.name if main.__spec__ else None, main.__file__)
+    if not (name == main.__spec__.name if main.__spec__ else _can_import(name.partition(".")[0])):
+        raise ConfigError(
+            f'a task with executor="process" needs a child process, which cannot import {main.__file__} as {name!r}. '
+            "Move the app and its tasks to a module that this script imports."
+        )
+    return name
+
+
+def _can_import(name: str) -> bool:
+    """Return whether a child process finds this top-level module. It also searches the working directory."""
+    return name in sys.modules or bool(PathFinder.find_spec(name, [os.getcwd()]) or find_spec(name))
 
 
 def _check_main_guard() -> None:

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from tq.app.embedded.inherited_queues import share_queue
 from tq.app.embedded.loading import load_app
 from tq.app.embedded.options import EmbeddedOptions
 from tq.errors import ConfigError, TqError
@@ -125,6 +126,7 @@ class EmbeddedRun:
             return
         create_queue(address)
         check_queue(address)
+        self._opened.enter_context(share_queue(self._app, address))
         self._app.pins.clear()  # The directory may have been replaced since an earlier block.
         broker = self._broker = get_broker(address)
         broker.hold()

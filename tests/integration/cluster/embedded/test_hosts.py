@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import subprocess
 import sys
 from contextlib import suppress
 
@@ -173,3 +174,39 @@ def test_child_process_reports_its_import_error_and_its_programs_end_with_the_ho
     eventually("the program runs", (sandbox.folder / "pid").exists, host, WAIT_S)
     host.kill()
     until(lambda: not is_running(int((sandbox.folder / "pid").read_text())))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("arguments", ["tool", "shop/job.py", "-m shop"])
+def test_script_that_a_child_process_cannot_import_is_rejected(tmp_path, arguments):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/__init__.py").touch()
+    for name in ("tool", "shop/job.py", "shop/__main__.py"):
+        (tmp_path / name).write_text(CHILD_SCRIPT)
+    directory, _, arguments = arguments.rpartition("/")
+    command, cwd = [sys.executable, *arguments.split()], tmp_path / directory
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert str(tmp_path) in done.stderr.partition("ConfigError: ")[2]
+
+
+POOL_SCRIPT = """
+import multiprocessing, os, tq
+app, other = tq.App(edition=2027), tq.App(edition=2027)
+double = app.task(name="double")(lambda number: 2 * number)
+
+def submit(address):
+    assert app.client.known_addresses == [(address, 0)] != other.client.known_addresses
+    return double.submit(2).result()
+
+if __name__ == "__main__":
+    before = dict(os.environ)
+    with app.embedded("queue"), multiprocessing.get_context("METHOD").Pool(1) as pool:
+        print(pool.apply(submit, [app.brokers]))
+    assert os.environ == before
+"""
+
+
+@pytest.mark.parametrize("method", ["spawn", pytest.param("forkserver", marks=pytest.mark.release)])
+def test_process_pool_inherits_the_queue_of_only_the_embedded_app(tmp_path, method):
+    done = run_script(tmp_path, POOL_SCRIPT.replace("METHOD", method))
+    assert (done.returncode, done.stdout) == (0, "4\n"), done.stderr
