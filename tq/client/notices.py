@@ -76,9 +76,11 @@ class Notices:
             explanation,
         )
 
-    def on_no_worker(self, type_: str, explanation: str) -> None:
+    def on_no_worker(self, type_: str, explanation: str, address: str | None) -> None:
         advice = "Start a worker with `tq worker MODULE`, under the module name that this program imports."
-        if type_.startswith("__main__."):
+        if is_embedded(address):
+            advice = "Wait inside an `app.embedded()` block that has slots, and import the task before that block."
+        elif type_.startswith("__main__."):
             advice = (
                 "A worker cannot import a task from a notebook or an interactive session. Move the task to a module, "
                 "or run it here with `tq.testing.inline(app)`."

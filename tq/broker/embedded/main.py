@@ -10,12 +10,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+import attrs
+
 from tq.auth import api_keys
 from tq.broker import run
 from tq.broker.embedded.lifetime import Lifetime, remove_socket, rotate_log
 from tq.config import Config, load
 from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
 from tq.model import cbor
+from tq.protocol.addresses import EMBEDDED
 from tq.system import RealDisk, RealRandom
 from tq.system.queue_directory import ADMIN_KEY, BROKER_LOCK, IDENTITY, READY, FileLock, QueueDirectory
 from tq.util import atomic_write
@@ -26,6 +29,18 @@ DEFAULTS: Final = {
 }
 TAKEOVER_POLL_S: Final = 0.02
 TAKEOVER_POLLS: Final = 3_000
+
+
+class _EmbeddedConfig(Config):
+    """The configuration of a node that clients reach through its directory instead of ``node.listen``."""
+
+    @property
+    def client_address(self) -> str:
+        return EMBEDDED + self.node.data_dir
+
+    @property
+    def connectable_address(self) -> str:
+        return self.client_address
 
 
 def main(root: str, start_lock_descriptor: int) -> int:
@@ -65,7 +80,7 @@ def _configure(directory: QueueDirectory, settings: Mapping[str, str]) -> Config
             f"locks and syncs are not reliable on a file system of type {disk.file_system}. Use a local disk, or "
             "accept the risk with TQ_STORAGE__REMOTE_DISK=allow"
         )
-    return config
+    return _EmbeddedConfig(**attrs.asdict(config, recurse=False))
 
 
 def _take_over(directory: QueueDirectory) -> None:

@@ -247,6 +247,25 @@ def test_step_in_a_tasks_own_thread_is_reported(app, directory, caplog):
     assert "stray-step" in caplog.text
 
 
+def test_status_has_the_queues_address(app, directory):
+    with app.embedded(directory, concurrency=0):
+        assert app.client.cluster_status()["nodes"][0]["address"] == f"embedded:{directory}"
+
+
+def test_task_that_is_declared_too_late_is_reported(app, directory, caplog):
+    app.task(name="early-task")(lambda: 1)
+    with app.embedded(directory):
+        late = app.task(name="late-task")(lambda: 2)
+        until(lambda: late.name in caplog.text)
+        handle = late.submit()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(handle.result, WAIT_S)
+            until(lambda: any(record.name == "tq.client.waiting" for record in caplog.records))
+            handle.cancel()
+    assert "`tq worker" not in caplog.text
+    assert "early-task" not in caplog.text
+
+
 def test_outbox_is_relayed(app, directory, tmp_path):
     @app.task
     def two() -> int:
