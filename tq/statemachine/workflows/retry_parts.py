@@ -33,6 +33,7 @@ from tq.statemachine.workflows import (
     records,
 )
 from tq.statemachine.workflows.group_parts import RetryFunction
+from tq.statemachine.workflows.group_record import Group
 from tq.statemachine.workflows.records import Cancellation, Part, Workflow
 from tq.store import keys
 
@@ -83,11 +84,25 @@ def advance(
 
 
 def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[Part]) -> list[Part]:
-    """Return the cancelled error handlers, unless the workflow or one of its steps was cancelled too."""
+    """Return the error handlers that were cancelled while the workflow continued.
+
+    The handle from ``submit()`` cancels by ID, which the record does not show. Once the steps have finished, its
+    cancellation therefore looks like that of only the handlers. That handle's retry applies the same rule.
+    """
     if workflow.cancellation or ctx.state_format < CANCELLED_HANDLERS_FORMAT:
         return []
-    cancelled = [part for part in parts if is_cancelled(ctx, part.id)]
-    return cancelled if all(part.is_error_handler for part in cancelled) else []
+    handlers = [part for part in parts if part.is_error_handler and is_cancelled(ctx, part.id)]
+    if not handlers:
+        return []
+    items = {part: item for part in parts if (item := load(ctx, part.id) or group.load(ctx, part.id))}
+    steps = [item for part, item in items.items() if not part.is_error_handler]
+    if any(is_cancelled(ctx, step.id) or (isinstance(step, Group) and step.counts[State.CANCELLED]) for step in steps):
+        return []
+    return [
+        part
+        for part in handlers
+        if any(step.state not in FINAL_STATES or step.ended_ms > items[part].ended_ms for step in steps)
+    ]
 
 
 def is_cancelled(ctx: ApplyContext, id: bytes) -> bool:

@@ -41,13 +41,17 @@ def test_handler_is_restored_only_if_the_workflow_was_cancelled(cancelled, retri
         assert ("refund" in shop.started_s) == (cancelled != "handler")
 
 
-@pytest.mark.parametrize("is_by_id", [False, True])
-def test_handler_is_restored_if_the_workflow_was_cancelled_after_its_failure(is_by_id):
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize("retried", ["original", "saved"])
+@pytest.mark.parametrize(("cancelled", "after_s"), [("original", 10), ("saved", 10), ("each task", 1)])
+def test_any_handle_restores_the_handler_of_a_cancelled_workflow(cancelled, after_s, retried, is_group):
     with Shop().running() as shop:
         shop.broken = {"ship"}
-        handle = shop.call("ship").on_failure(shop.work.options(tags=["refund"], delay=60), "refund", 0).submit()
-        handle = shop.app.workflow(handle.id) if is_by_id else handle
-        shop.advance(10)
-        handle.cancel()
-        handle.retry()
+        ship = group([shop.call("ship")]) if is_group else shop.call("ship")
+        handle = ship.on_failure(shop.work.options(tags=["refund"], delay=60), "refund", 0).submit()
+        handles = {"original": handle, "saved": shop.app.workflow(handle.id)}
+        shop.advance(after_s)
+        for target in map(shop.find, ["refund", "ship"]) if cancelled == "each task" else [handles[cancelled]]:
+            target.cancel(wait=60)
+        handles[retried].retry()
         assert shop.find("refund").result() == "refund"
