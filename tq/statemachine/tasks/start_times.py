@@ -18,12 +18,11 @@ _DEPENDENTS_MAX: Final = 100
 
 def save_update(txn: Txn, task: Task, due_ms: int) -> None:
     """Replace a task's start time. The spec cannot hold it, because ``not_before`` excludes debouncing."""
-    if not task.fence:
-        txn.put(Table.KEYS, keys.updated_start(task.id), keys.pack_u64(due_ms))
+    txn.put(Table.KEYS, keys.updated_start(task.id), keys.pack_u64(due_ms))
 
 
 def remaining_ms(txn: ReadTxn, task: Task, spec: Spec, now_ms: int) -> int:
-    """Return how long a task that has never run must still wait. The result is negative if its time has passed.
+    """Return how long a task must still wait. The result is negative if its time has passed.
 
     Only the work of a durable task keeps a ``delay``. Programs rely on a retry to skip the delay of other workflows.
     """
@@ -31,7 +30,7 @@ def remaining_ms(txn: ReadTxn, task: Task, spec: Spec, now_ms: int) -> int:
         return keys.unpack_u64(updated) - now_ms
     if spec.not_before_ms is not None:
         return spec.not_before_ms - now_ms
-    if not spec.delay_ms or not _belongs_to_durable_task(txn, task):
+    if task.fence or not spec.delay_ms or not _belongs_to_durable_task(txn, task):
         return 0
     if not task.flags & HAS_PARENTS:
         return task.created_ms + spec.delay_ms - now_ms

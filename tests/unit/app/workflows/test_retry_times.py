@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.unit.app.shop import ONCE, WORK_S, Shop
-from tq import Debounce, TaskFailed, group
+from tq import Debounce, Retry, TaskFailed, group
 
 pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
 
@@ -62,6 +62,26 @@ def test_part_keeps_its_updated_time(option, updated_s):
         shop.find("mail").update(delay=updated_s)
         cancel_and_retry(shop, handle)
         assert shop.started_s["mail"] == pytest.approx(updated_s, abs=0.5)
+
+
+@pytest.mark.parametrize("is_by_id", [False, True])
+@pytest.mark.parametrize("cause", ["own retry", "backoff"])
+def test_part_that_was_already_delivered_keeps_its_time(cause, is_by_id):
+    with Shop().running() as shop:
+        if cause == "own retry":
+            handle = shop.call("mail", not_before=shop.at(DUE_S)).submit()
+            handle.cancel()
+            shop.find("mail").retry()
+            shop.advance(1)
+        else:
+            handle = shop.call("mail", timeout=1, retry=Retry(backoff_base=60, jitter=0)).submit()
+            shop.advance(20)
+            shop.find("mail").update(not_before=shop.at(DUE_S))
+        assert shop.started_s.pop("mail") < 1
+        handle.cancel(wait=60)
+        (shop.app.workflow(handle.id) if is_by_id else handle).retry()
+        shop.advance(DUE_S + 1 - shop.now_s)
+        assert DUE_S <= shop.started_s["mail"] < DUE_S + 1
 
 
 def test_plain_tasks_workflow_skips_a_delay():
