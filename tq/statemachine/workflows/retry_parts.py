@@ -96,13 +96,19 @@ def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[
         return []
     items = {part: item for part in parts if (item := load(ctx, part.id) or group.load(ctx, part.id))}
     steps = [item for part, item in items.items() if not part.is_error_handler]
-    if any(is_cancelled(ctx, step.id) or (isinstance(step, Group) and step.counts[State.CANCELLED]) for step in steps):
+    if any(map(_may_have_been_cancelled, steps)):
         return []
     return [
         part
         for part in handlers
         if any(step.state not in FINAL_STATES or step.ended_ms > items[part].ended_ms for step in steps)
     ]
+
+
+def _may_have_been_cancelled(step: Task | Group) -> bool:
+    if isinstance(step, Group):
+        return step.is_cancelled or step.counts[State.CANCELLED] > 0
+    return step.state is State.CANCELLED or step.reason == Reason.DEADLINE  # A deadline can end a grace period.
 
 
 def is_cancelled(ctx: ApplyContext, id: bytes) -> bool:

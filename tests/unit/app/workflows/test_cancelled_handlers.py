@@ -55,3 +55,14 @@ def test_any_handle_restores_the_handler_of_a_cancelled_workflow(cancelled, afte
             target.cancel(wait=60)
         handles[retried].retry()
         assert shop.find("refund").result() == "refund"
+
+
+@pytest.mark.parametrize(("cancelled", "retried"), [("original", "saved"), ("saved", "original")])
+def test_handler_is_restored_if_a_step_reached_its_deadline_while_stopping(cancelled, retried):
+    with Shop().running() as shop:
+        handle = shop.call("ship", deadline=2).on_failure(shop.work.options(tags=["refund"]), "refund", 0).submit()
+        handles = {"original": handle, "saved": shop.app.workflow(handle.id)}
+        shop.advance(1)
+        assert handles[cancelled].cancel(wait=60) == "dead"
+        handles[retried].retry()
+        assert shop.find("refund").result() == "refund"
