@@ -49,7 +49,7 @@ class IncludedModules:
                 continue
             try:
                 _import(name)
-            except Exception as error:  # noqa: BLE001 - A module can raise anything.
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - A module can raise anything.
                 self._failed.add(name)
                 self._log.warn(
                     name,

@@ -157,8 +157,9 @@ def test_result_has_the_type_that_an_included_module_declares(project, method):
     assert read_foreign_result(project(reports=TYPED), method) == date(2030, 1, 31)
 
 
-def test_result_is_readable_without_the_workers_libraries(project, caplog):
-    app = project(reports="import library_of_the_workers")
+@pytest.mark.parametrize("code", ["import library_of_the_workers", "raise SystemExit('no GPU')"])
+def test_result_is_readable_without_the_workers_libraries(project, caplog, code):
+    app = project(reports=code)
     assert [read_foreign_result(app) for _ in range(2)] == ["2030-01-31"] * 2
     assert [record.args[0] for record in caplog.records if record.name == "tq.app"] == ["included.reports"]
 
