@@ -8,6 +8,7 @@ from typing import Any, Final
 from tq.model.enums import CRON_HEADER
 from tq.model.manifest import Manifest
 from tq.model.named_limits import LimitKind
+from tq.model.task_spec import UNIQUE_RUNNING
 from tq.protocol.outcomes import FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import charges_of
@@ -26,7 +27,7 @@ EXTRA_RUN_HINTS: Final = {
         "Return the exception as that item's result instead of raising it"
     ),
 }
-_EXCLUSIVE_OPTIONS: Final = ("order_key", "concurrency_key", "unique")
+_EXCLUSIVE_OPTIONS: Final = ("order_key", "concurrency_key")
 
 
 class ExtraRunWarnings:
@@ -40,6 +41,8 @@ class ExtraRunWarnings:
         """Return the keys, limits and schedules that keep other tasks from running alongside an attempt."""
         specs = [item.spec for item in attempt.items or [attempt] if item.spec is not None]
         names = [option for option in _EXCLUSIVE_OPTIONS if any(getattr(spec, option) for spec in specs)]
+        if any(spec.unique and spec.unique[1] == UNIQUE_RUNNING and spec.unique_ms is None for spec in specs):
+            names.append("unique")
         if attempt.context.charges is not None:
             slots = charges_of(attempt.context).limit_names() & self._concurrency_limits
             names += [f"limit {name}" for name in sorted(slots)]

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tq import App, Fatal, Retry, step
+from tq import App, Fatal, Retry, Unique, step
 from tq.testing import memory_broker
 from tq.worker.attempts.extra_run_warnings import BATCH_REPEATED_EVENT, OVERRUN_EVENT
 
@@ -38,6 +38,13 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
     task = app.task(name="write", retry=ONCE)(block).options(**{time_limit: 3, key: "page"})
     (warning,) = run_twice(app, task.submit, OVERRUN_EVENT)
     assert (warning["type"], warning["despite"]) == ("write", [key])
+
+
+@pytest.mark.parametrize("options", [{"during": "pending"}, {"seconds": 4}])
+def test_unique_key_that_does_not_depend_on_the_attempt_is_not_reported(options):
+    app = App(edition=2027)
+    task = app.task(name="write", retry=ONCE, timeout=3)(block).options(unique=Unique("page", **options))
+    assert not run_twice(app, task.submit, OVERRUN_EVENT)
 
 
 @pytest.mark.parametrize("owner", ["task", "step"])
