@@ -1,8 +1,9 @@
 """The rule that decides whether two calls are the same: steps, tasks, promises and signals all use it.
 
 Two calls are the same if they have the same name and equal arguments. The values are compared as JSON, before the
-task's codec, which may produce different bytes for equal values. Dict order is ignored, and so are arguments and fields
-that equal their defaults. A function or an argument's class can therefore gain defaults while tasks are unfinished.
+task's codec, which may produce different bytes for equal values. The order of string keys is ignored, and so are
+arguments and fields that equal their defaults. A function or an argument's class can therefore gain defaults while
+tasks are unfinished.
 
 ``durable/step_identity.py`` and ``durable/fingerprints.py`` derive the keys of a step history from this rule, and
 ``duplicates.py`` applies it to deduplicated submissions. They choose the order of sets (``set_order.py``).
@@ -91,6 +92,8 @@ class ArgumentRule:
     @property
     def _defaults(self) -> dict[str, Any]:
         """The parameters' default values in their JSON form, with the current order of sets."""
+        if not self._signature.parameters.defaults:
+            return {}
         order = current_set_order()
         if order not in self._defaults_by_order:
             with ordering_sets(order), unrecorded_clock():  # Only a process's first call gets here.

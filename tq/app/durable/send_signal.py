@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext
 from typing import Any
 
 from tq.app.durable.context import context_outside_step
@@ -14,9 +14,9 @@ from tq.app.durable.parent_task import as_parent
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
-from tq.app.serialization.coercion import call_coercing, encode_coercing
+from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import guarded, is_randomized
-from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.app.serialization.set_order import sorting_random_sets
 from tq.app.workflows.nodes import TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
@@ -44,24 +44,16 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
     reject_signal_in_outbox(signal.name)
     signal.check_raw(value)
     codec = signal.app.codec
-    with ordering_sets(SetOrder.UNCHANGED) as ordering:
+    with nullcontext() if idempotency_key is None else sorting_random_sets():  # The brokers compare the bytes.
         value, (content_type, data) = call_coercing(guarded(codec).encode, value, signal.hint)
     address = to.task.call(to.args, to.kwargs, None) if isinstance(to, TaskNode) else to
 
-    def send_bytes(content: bytes, key: str | None) -> Effects[bytes]:
-        call = client_call(
-            signal.app, Client.signal, address, signal.name, content, content_type=content_type, idempotency_key=key
-        )
-        return to_bytes("id", (yield from as_parent(context, call)).id)
-
     def request(key: str | None) -> Effects[bytes]:
-        if idempotency_key is not None and ordering.has_sets:  # The brokers compare the bytes of a repeated signal.
-            with ordering_sets(SetOrder.SORTED):
-                sorted_data = encode_coercing(guarded(codec), value, signal.hint)[1]
-            with suppress(Conflict):  # Clients up to 0.10.0 do not sort sets.
-                return (yield from send_bytes(sorted_data, key))
         try:
-            return (yield from send_bytes(data, key))
+            call = client_call(
+                signal.app, Client.signal, address, signal.name, data, content_type=content_type, idempotency_key=key
+            )
+            sent = yield from as_parent(context, call)
         except Conflict as conflict:
             # Older brokers do not report the receiver of the first signal.
             receiver = conflict.detail.get("receiver") or (None if isinstance(to, (Unique, TaskNode)) else to)
@@ -70,6 +62,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
             if receiver is None or (key == idempotency_key and not is_randomized(codec, value, signal.hint, data)):
                 raise
             return to_bytes("id", receiver)
+        return to_bytes("id", sent.id)
 
     context = context_outside_step()
     if context is None:

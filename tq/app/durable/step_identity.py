@@ -26,6 +26,7 @@ from tq.app.identity import JSON_CODEC as JSON_CODEC
 from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Hints
 from tq.app.serialization.coercion import call_coercing
+from tq.app.serialization.json_values import SCALARS
 from tq.app.serialization.set_order import SetOrder, ordering_sets
 from tq.errors import InvalidRequest
 
@@ -117,6 +118,8 @@ class StepIdentity:
         if self._key is None and not args and not kwargs:
             return self._bare_keys(previous_key)
         if self._key is None:
+            if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+                return self._hash(self._identify_arguments(args, kwargs), previous_key)
             identify = partial(self._identify_arguments, args, kwargs)
         else:
             identify = partial(self._identify_key, self.evaluate_key(args, kwargs))

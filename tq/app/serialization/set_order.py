@@ -15,8 +15,7 @@ import os
 import pathlib
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import Any, Final
 
 import attrs
@@ -49,19 +48,27 @@ class Ordering:
 
     order: SetOrder
     has_sets: bool = False
+    _token: Token[Ordering | None] = attrs.field(init=False)
+
+    def __enter__(self) -> Ordering:  # Every step call gets here, and `contextmanager` is several times slower.
+        self._token = _ORDERING.set(self)
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        _ORDERING.reset(self._token)
 
 
 _ORDERING: Final[ContextVar[Ordering | None]] = ContextVar("tq_set_ordering", default=None)
 
 
-@contextmanager
-def ordering_sets(order: SetOrder) -> Iterator[Ordering]:
+def ordering_sets(order: SetOrder) -> Ordering:
     """Set the order in which every ``JsonCodec`` writes the sets of models, including one inside a custom codec."""
-    token = _ORDERING.set(ordering := Ordering(order))
-    try:
-        yield ordering
-    finally:
-        _ORDERING.reset(token)
+    return Ordering(order)
+
+
+def sorting_random_sets() -> Ordering:
+    """Sort only the sets whose order no other process would repeat. Other bytes must equal those of older releases."""
+    return Ordering(SetOrder.UNCHANGED if IS_SEED_FIXED else SetOrder.SEEDED_SORTED)
 
 
 def current_set_order() -> SetOrder:
@@ -121,17 +128,21 @@ def _is_set(value: Any) -> bool:
     return isinstance(value, (set, frozenset)) and type(value).__iter__ in _SET_ITERATORS
 
 
-def _has_set(value: Any) -> bool:
+def _has_set(root: Any) -> bool:
     """Return whether a value contains a set of several items. The value may contain itself."""
-    seen, pending = {}, [value]
-    while pending:
-        value = pending.pop()
-        if value.__class__ not in LEAVES and id(value) not in seen:
-            seen[id(value)] = value  # Holding the value keeps its `id` unique.
-            if _is_set(value) and len(value) > 1:
-                return True
-            is_model = LAYOUTS[value.__class__].is_model
-            pending += (*vars(value).values(), value.model_extra) if is_model else children_of(value)
+    seen, pending = set(), [root]
+    for value in pending:  # The list keeps each value alive, and its `id` unique.
+        cls = value.__class__
+        if cls in LEAVES or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if LAYOUTS[cls].is_model:
+            pending += value.__dict__.values()
+            pending.append(value.__pydantic_extra__)
+        elif _is_set(value) and len(value) > 1:
+            return True
+        else:
+            pending += children_of(value)
     return False
 
 

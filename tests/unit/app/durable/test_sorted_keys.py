@@ -46,9 +46,14 @@ class Randomized(Zipped):
 all_codecs = pytest.mark.parametrize("codec", [None, Zipped(), Randomized()], ids=["json", "zipped", "randomized"])
 
 
+@pytest.fixture(autouse=True)
+def random_hash_seed(monkeypatch) -> None:
+    for module in (sorted_keys, set_order):
+        monkeypatch.setattr(module, "IS_SEED_FIXED", False)
+
+
 @pytest.fixture(params=[NUMBERS, WORDS], ids=["numbers", "strings"])
-def orders(request, monkeypatch) -> list[Order]:
-    monkeypatch.setattr(sorted_keys, "IS_SEED_FIXED", False)
+def orders(request) -> list[Order]:
     first, second = Order(items=request.param), Order(items=request.param[::-1])
     assert list(first.items) != list(second.items)
     return [first, second]
@@ -168,7 +173,11 @@ def test_model_can_gain_a_default(orders):
 
 
 @pytest.mark.parametrize("codec", [None, Zipped()], ids=["json", "zipped"])
-@pytest.mark.parametrize("request_name", ["task", "workflow", "signal", "promise"])
+@pytest.mark.parametrize(
+    ("request_name", "orders"),
+    [*itertools.product(["task", "workflow", "promise"], [NUMBERS, WORDS]), ("signal", WORDS)],
+    indirect=["orders"],
+)
 def test_only_another_value_conflicts(orders, codec, request_name):
     app = App(edition=2027, codec=codec)
     signal, promise = app.signal("order", Order), app.promise("quote", Order)
@@ -204,6 +213,26 @@ def test_payload_is_sorted_only_where_the_broker_compares_it():
     assert all(order.model_dump_json().encode() in ship.spec(order).payload for order in orders)
 
 
+@pytest.mark.parametrize(("items", "is_seed_fixed"), [(NUMBERS, False), (WORDS, True)])
+@pytest.mark.parametrize("direction", [1, -1])
+def test_bytes_that_an_older_client_can_repeat_are_kept(monkeypatch, items, is_seed_fixed, direction):
+    monkeypatch.setattr(set_order, "IS_SEED_FIXED", is_seed_fixed)
+    app, order = App(edition=2027), Order(items=items[::direction])
+    content_type, data = JsonCodec().encode(order, Order)
+    signal = app.signal("order", Order)
+
+    @app.cron("0 * * * *", args=[order])
+    @app.task(name="ship")
+    def ship(order: Order) -> None: ...
+
+    assert data in ship.options(idempotency_key="k").spec(order).payload
+    assert data in app._crons.specs()[0].task.payload
+    with memory_broker() as broker:
+        broker.run(app).stop()
+        id = signal.send(ship.submit(order).id, order, idempotency_key="k").id
+        assert broker.client.signal(id, "order", data, content_type=content_type, idempotency_key="k").id == id
+
+
 def test_returned_workflow_has_one_digest():
     @App(edition=2027).task(name="ship")
     def ship(order: Order) -> None: ...
@@ -211,8 +240,7 @@ def test_returned_workflow_has_one_digest():
     assert len({returned._digest(ship.task(Order(items=words)).nodes) for words in (WORDS, WORDS[::-1])}) == 1
 
 
-def test_agent_has_one_key(monkeypatch):
+def test_agent_has_one_key():
     runs = pytest.importorskip("tq.contrib.pydantic_ai.runs")
-    monkeypatch.setattr(set_order, "IS_SEED_FIXED", False)
     for words in (WORDS, WORDS[::-1]):
         assert runs.describe([set(words), Order(items=words)]) == [sorted(WORDS), {"items": sorted(WORDS)}]
