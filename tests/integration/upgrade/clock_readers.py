@@ -4,9 +4,9 @@ import json
 from datetime import datetime
 from typing import Annotated
 
-from pydantic import AfterValidator, BaseModel
+from pydantic import AfterValidator, BaseModel, Field
 
-from tq import App, ClientMiddleware, current, now, sleep, step
+from tq import App, ClientMiddleware, current, first, now, sleep, step
 from tq.testing import memory_broker
 
 
@@ -20,7 +20,12 @@ class Customer(BaseModel):
     name: Annotated[str, AfterValidator(lambda name: now() and name)]
 
 
+class Reply(BaseModel):
+    received: datetime = Field(default_factory=now)
+
+
 app = App(edition=2027, middleware=[Stamp()])
+reply = app.signal("reply", Reply)
 
 
 @app.task(name="remind", unique=lambda name: f"{name} {now()}")
@@ -57,6 +62,10 @@ def job(case: str, customer: Customer) -> None:
             greet(customer)
         case "replayed result":
             charge(load())
+        case "signal":
+            report(reply.receive().received)
+        case "race":
+            report(first(reply, 60)[1].received)
         case "handled error":
             try:
                 charge(customer)
@@ -69,7 +78,9 @@ def job(case: str, customer: Customer) -> None:
 if __name__ == "__main__":
     with memory_broker() as broker:
         broker.run(app)
-        cases = ("submission", "batch", "step key", "replayed result", "handled error")
+        cases = ("submission", "batch", "step key", "replayed result", "signal", "race", "handled error")
         handles = {case: job.submit(case, Customer(name="Ada")) for case in cases}
+        for handle in handles.values():
+            broker.client.signal(handle.id, "reply", b"{}", content_type="application/json")
         broker.advance(600)
         print(json.dumps({case: broker.client.export_history(handle.id) for case, handle in handles.items()}))

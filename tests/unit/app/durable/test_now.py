@@ -11,7 +11,22 @@ import anyio
 import pytest
 from pydantic import AfterValidator, BaseModel, Field
 
-from tq import App, ClientMiddleware, Middleware, Retry, TaskFailed, anow, current, group, now, sleep, step
+from tq import (
+    App,
+    ClientMiddleware,
+    Middleware,
+    Retry,
+    Snooze,
+    TaskFailed,
+    WaitTimeout,
+    anow,
+    current,
+    first,
+    group,
+    now,
+    sleep,
+    step,
+)
 from tq.testing import inline, memory_broker
 
 START = datetime(2031, 5, 1, tzinfo=UTC)
@@ -294,3 +309,83 @@ def test_callbacks_can_read_the_clock(edition: int, is_async: bool) -> None:
     app.durable_task(name="job")(ajob if is_async else job)
     finish(app, Customer(name="Ada"))
     assert (len(seen), ends) == (6, ends[:1] * 3)
+
+
+def test_reading_in_a_handler_survives_the_suspension_of_another_branch() -> None:
+    app = App(edition=2027)
+    signal = app.signal("reply", str)
+
+    async def time_out() -> datetime:
+        try:
+            await signal.areceive(timeout=50)
+        except WaitTimeout:
+            return await anow()
+
+    @app.durable_task(name="job")
+    async def job() -> float:
+        _, timed_out = await asyncio.gather(sleep(1000), time_out())
+        return (timed_out - START).total_seconds()
+
+    assert finish(app) == pytest.approx(50, abs=1)
+
+
+@pytest.mark.parametrize("failure", [ValueError, Snooze])
+def test_reading_in_a_handler_survives_an_unrelated_failure(failure) -> None:
+    app, readings = App(edition=2027), []
+
+    @app.durable_task(name="job")
+    def job(start: str) -> None:
+        try:
+            readings.append(datetime.fromisoformat(start))
+        except ValueError:
+            readings.append(now())
+        if len(readings) == 1:
+            raise failure(60)
+
+    finish(app, "")
+    assert readings == [START, START]
+
+
+def require_future(time: datetime) -> datetime:
+    if time < now():
+        raise ValueError("expired")
+    return time
+
+
+class Offer(BaseModel):
+    expires: Annotated[datetime, AfterValidator(require_future)]
+    received: datetime = Field(default_factory=now)
+
+
+@pytest.mark.parametrize("source", ["signal", "race", "step", "child", "untyped handle"])
+def test_model_that_reads_the_clock_is_the_same_in_each_replay(source: str) -> None:
+    app, offers, expires = App(edition=2027), [], START + timedelta(seconds=30)
+    signal = app.signal("offer", Offer, invalid="skip")
+
+    def make_offer() -> Offer:
+        return Offer(expires=expires)
+
+    child = app.task(name="child")(make_offer)
+    sources = {
+        "signal": signal.receive,
+        "race": lambda: first(signal, 600)[1],
+        "step": step(make_offer, name="offer"),
+        "child": lambda: child.task().result(),
+        "untyped handle": lambda: app.handle(child.submit().id).result(),
+    }
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        offers.append((sources[source](), now()))
+        sleep(60)
+        sleep(60)
+
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        handle = job.submit()
+        for each in (START - timedelta(days=1), expires):
+            broker.client.signal(
+                handle.id, "offer", f'{{"expires":"{each}"}}'.encode(), content_type="application/json"
+            )
+        handle.result(timeout=600)
+    assert offers == offers[:1] * 3

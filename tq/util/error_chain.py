@@ -1,0 +1,23 @@
+"""Finds the exceptions that led to another one."""
+
+from __future__ import annotations
+
+
+def find_cause_ids(error: BaseException, *, includes_suppressed: bool = False) -> set[int]:
+    """Return the ``id`` of an error, and of its causes, contexts and group members at any depth.
+
+    ``includes_suppressed`` adds the contexts that ``raise ... from`` hides.
+    """
+    to_visit: list[BaseException | None] = [error]
+    ids: set[int] = set()
+    while to_visit:
+        current = to_visit.pop()
+        if current is None or id(current) in ids:
+            continue
+        ids.add(id(current))
+        to_visit.append(current.__cause__)
+        if includes_suppressed or not current.__suppress_context__:
+            to_visit.append(current.__context__)
+        if isinstance(current, BaseExceptionGroup):
+            to_visit += current.exceptions
+    return ids
