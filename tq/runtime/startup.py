@@ -15,6 +15,7 @@ from tq.runtime import (
     frames,
     lock_waits,
     log_formats,
+    process_config,
     running_task,
     standard_locks,
     thread_interrupt,
@@ -49,6 +50,7 @@ CAPABILITIES: Final = (
     running_task.TRIO_TASK,
     running_task.ASYNCIO_TASK,
     exit_hooks.EARLY_EXIT_HOOKS,
+    process_config.PROCESS_CONFIG,
 )
 """Every capability, after those that its probe uses."""
 

@@ -31,6 +31,7 @@ def test_durable_task_completes_without_any_capability(monkeypatch, runtime):
     for capability in CAPABILITIES:
         monkeypatch.setattr(capability, "probe", fail)
         monkeypatch.setattr(capability, "result", None)
+        monkeypatch.setattr(capability, "library", None)
     with structlog.testing.capture_logs() as logs:
         probe_capabilities(warn_missing_capability)
     assert [entry["cannot"] for entry in logs] == [capability.purpose for capability in CAPABILITIES]

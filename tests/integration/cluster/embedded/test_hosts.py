@@ -202,7 +202,7 @@ if __name__ == "__main__":
     before = dict(os.environ)
     with app.embedded("queue"), multiprocessing.get_context("METHOD").Pool(1) as pool:
         print(pool.apply(submit, [app.brokers]))
-    assert os.environ == before
+        assert os.environ == before
 """
 
 

@@ -1,0 +1,27 @@
+"""Passes values to the children of ``multiprocessing``, through the ``_config`` that each copies from its parent."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.runtime.capability import Capability
+
+
+def get_inherited_config() -> dict[str, Any]:
+    """Return the dictionary that new child processes receive, whatever their start method."""
+    import multiprocessing
+
+    config: dict[str, Any] = vars(multiprocessing.current_process()).get("_config", {})
+    return config
+
+
+def _probe() -> bool:
+    return "authkey" in get_inherited_config()  # Children are documented to inherit that key.
+
+
+PROCESS_CONFIG: Final = Capability(
+    "pass settings to the children of multiprocessing",
+    "A child that is not forked needs its own `app.embedded()` block to reach an embedded queue.",
+    _probe,
+    library="multiprocessing",
+)
