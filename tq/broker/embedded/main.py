@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import threading
 from collections.abc import Mapping
@@ -22,6 +21,7 @@ from tq.protocol.addresses import EMBEDDED
 from tq.system import RealDisk, RealRandom
 from tq.system.queue_directory import ADMIN_KEY, BROKER_LOCK, IDENTITY, READY, FileLock, QueueDirectory
 from tq.util import atomic_write
+from tq.util.shell_quote import command
 
 DEFAULTS: Final = {
     "TQ_LOG__LEVEL": "warning",
@@ -105,11 +105,10 @@ def _report(text: str) -> None:
 def _explain(error: Exception, root: str) -> str:
     message = (error.message if isinstance(error, TqError) else str(error)).rstrip(".")
     if isinstance(error, DataDamaged):
-        path = shlex.quote(root)
+        restore = command("TQ_NODE__DATA_DIR={} tq restore {} --config {}", root, root, os.devnull)
         return (
             f"{message}.\nCopying a queue while it is in use can cause this. For an embedded queue, stop the "
-            f"application, and write the restore command as `TQ_NODE__DATA_DIR={path} tq restore {path} --config "
-            f"{os.devnull}`."
+            f"application, and write the restore command as `{restore}`."
         )
     if isinstance(error, (OSError, StorageFailed)):
         return f"{message}. Check that this user can write to the directory, and that its disk has free space."

@@ -38,9 +38,9 @@ def update(
 
     The task must be scheduled or pending. Its expiry and its deadline do not move.
 
-    Example: tq update 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --delay 0 --priority high
+    Example: tq update 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --delay 0
 
-    Example: tq update --unique reminder-17 --delay 2h
+    Example: tq update --unique reminder-17 --delay 2h --priority high
     """
     from tq.client.task_records import Unique  # `tq --help` must not load the client.
 
