@@ -18,6 +18,7 @@ from tests.tools.peers.coroutines import measure as coroutines
 from tests.tools.peers.embedded import measure as embedded
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
+from tests.tools.peers.workflows import measure as workflows
 from tests.tools.performance import readme
 from tq.bench import report
 from tq.bench.processes import interrupt_on_sigterm
@@ -27,6 +28,7 @@ PARTS = {
     "zones": (clusters.zones_table, "clusters in zones", ("rabbitmq-server", "cc")),
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "asyncio": (coroutines.table, "peers on asyncio", ("redis-server",)),
+    "workflows": (workflows.table, "peers with workflows", ("redis-server",)),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "embedded": (embedded.table, "embedded peers", ()),
     "calls": (calls.table, "calls", ()),
