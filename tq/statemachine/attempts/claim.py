@@ -13,8 +13,8 @@ claim over several lanes merges them, and reads only lanes that have tasks and t
   must not wait at a worker. That task is first in a later claim, so the order is preserved.
 - A batch counts as one task toward ``max_n`` and the free slots (``batches/batch_claim.py``).
 
-Tasks without timers, unique keys or similar options take a fast path, which repacks only the front of each header and
-writes the rows in bulk.
+Tasks without deadlines, unique keys or similar options take a fast path, which repacks only the front of each header
+and writes the rows in bulk.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.batches import batch_claim
 from tq.statemachine.batches.batch_claim import BatchClaim
 from tq.statemachine.batches.gather import Batch
-from tq.statemachine.commands import Claim, ClaimAhead
+from tq.statemachine.commands import Claim, ClaimAhead, Timer
 from tq.statemachine.durable import step_log
 from tq.statemachine.limits import fairness, key_limits, prefetch, queue_limits
 from tq.statemachine.limits.claimable import ClaimableLanes
@@ -377,6 +377,7 @@ def _grant_rows(
     ids = _limit_bytes(ids, headers, response)
     grants = response.grants
     specs = txn.get_many(Table.SPECS, ids)
+    timeouts = t.read_bulk_timeouts(headers)
     # A fencing token is unique, because it combines the log index with the lease's number within this log entry.
     fence = first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count
     header_suffix, session_id = session.header_suffix, session.id
@@ -396,7 +397,7 @@ def _grant_rows(
         raw = headers[id]
         prefix, attempt, crashes, counts, _, _, _, spec_bytes = unpack(raw)
         if prefix not in header_classes:
-            header_classes[prefix] = _parse_header_class(prefix, id)
+            header_classes[prefix] = _parse_header_class(prefix, id, allows_timers=bool(timeouts))
         header_class = header_classes[prefix]
         if header_class is None or (header_class.has_parents and _needs_built_grant(ctx, ready_rows[index][0], raw)):
             task = t.unpack(id, raw)
@@ -438,7 +439,7 @@ def _grant_rows(
         front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started_at, not_ended, spec_bytes)
         header_rows.append((id, front + raw[FRONT_BYTES : header_class.header_bytes] + header_suffix))
         lease_rows.append((session_id + id, u64(fence)))
-        grants.append([specs[id], attempt, crashes, fence, lease_ms, None, None])
+        grants.append([specs[id], attempt, crashes, fence, lease_ms, timeouts[id] if timeouts else None, None])
         # Consecutive tasks of one class share a batch of "started" events, whose two lists this loop fills.
         if header_class is not current_class:
             current_class = header_class
@@ -454,6 +455,8 @@ def _grant_rows(
     txn.delete_many(Table.READY, ready_keys)
     txn.put_many(Table.TASKS, header_rows)
     txn.put_many(Table.HELD, lease_rows)
+    if timeouts:
+        txn.put_many(Table.TIMERS, [(keys.timer(Timer.TIMEOUT, ctx.time_ms + timeouts[id], id), b"") for id in ids])
     add_count = ctx.counts.add
     for header_class in header_classes.values():
         if (
@@ -507,19 +510,19 @@ def _count_leases(ctx: ApplyContext, session: Session, seq: int, first_fence: in
     session.save_last_claim(ctx.txn)
 
 
-def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
+def _parse_header_class(prefix: bytes, id: bytes, *, allows_timers: bool) -> HeaderClass | None:
     """Parse the leading bytes of a pending task's packed header, or return None if the task cannot be started in bulk.
 
     Tasks with the same ``prefix`` have the same flags, priority, queue and type, and share one ``HeaderClass``. That
     object provides the new prefix to write when such a task starts, which has the state RUNNING instead of PENDING.
 
-    A task with options such as a timeout must be started individually, so it has no ``HeaderClass``.
+    A task with options such as a deadline must be started individually, so it has no ``HeaderClass``.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _PENDING:
         raise AssertionError(f"task {id.hex()} is in the ready index but is not pending")
     # The 0 is the task's reason code, which a running task does not have.
-    is_plain = version == RECORD_VERSION and not flags & _GENERAL_PATH_FLAGS
+    is_plain = version == RECORD_VERSION and (allows_timers or not flags & _GENERAL_PATH_FLAGS)
     return HeaderClass(_RUNNING, flags, 0, priority, queue, type_) if is_plain else None
 
 

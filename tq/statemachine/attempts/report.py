@@ -35,7 +35,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import truncate_error, unpack_error
 from tq.statemachine.attempts.retries import fail, is_possible_backoff
-from tq.statemachine.commands import Report
+from tq.statemachine.commands import Report, Timer
 from tq.statemachine.durable import cleanup_record, continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.limits import adoption, charges, key_limits, queue_limits, step_requests, task_limits
 from tq.statemachine.log_formats import LIMITED_PREFETCH_FORMAT
@@ -79,6 +79,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
     items: list[list[Any]] = command.items  # Encoded `OutcomeItem` records, which only the general path decodes.
     session, random_bits = command.session, command.draw
     ids: list[bytes] = [item[ITEM_ID] for item in items]
+    outcomes = {item[ITEM_OUTCOME] for item in items}
     # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
@@ -86,9 +87,12 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
         or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
         # One item may start waiting for a task that another item completes. Only the general path notifies such a
         # waiter.
-        or not {FOLLOW, WAIT, LIMITED}.isdisjoint([item[ITEM_OUTCOME] for item in items])
+        or not {FOLLOW, WAIT, LIMITED}.isdisjoint(outcomes)
     )
     headers: dict[bytes, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
+    timeouts = t.read_bulk_timeouts(headers)
+    # Another outcome could observe the delayed writes, for example through the read budget.
+    allows_timers = bool(timeouts) and outcomes == {_COMPLETE}
     # The loop is hot, so look these functions and values up once.
     unpack, pack, pack_ended = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_ended
     dumps_bytes = cbor.dumps_bytes
@@ -99,6 +103,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
     ended_rows: list[tuple[bytes, bytes]] = []
     result_prefixes: dict[str, bytes] = {}  # By content type.
     lease_keys: list[bytes] = []  # Keys in HELD.
+    timer_keys: list[bytes] = []
     # The completed tasks that have per-key limits, which must be released afterwards.
     limited: list[tuple[bytes, t.KeyLimitIds]] = []
     header_classes: dict[bytes, HeaderClass | None] = {}  # By header prefix. None means the general path.
@@ -116,7 +121,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
             continue
         prefix, attempt, crashes, counts, current_fence, started, _, spec_bytes = unpack(raw)
         if prefix not in header_classes:
-            header_classes[prefix] = _parse_header_class(ctx, prefix)
+            header_classes[prefix] = _parse_header_class(ctx, prefix, allows_timers=allows_timers)
         header_class = header_classes[prefix]
         if header_class is None or current_fence != fence:
             current_class = None
@@ -144,6 +149,8 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
         result_rows.append((id, result_prefix + dumps_bytes(result)))
         ended_rows.append((pack_ended(_COMPLETED, time_ms, id), b""))
         lease_keys.append(holder + id)
+        if allows_timers:
+            timer_keys.append(keys.timer(Timer.TIMEOUT, keys.unpack_u64(started) + timeouts[id], id))
         # Consecutive completions of one class share a run of events, which is filled through these two lists.
         if header_class is not current_class:
             current_class = header_class
@@ -168,6 +175,8 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
         else:
             txn.put_many(Table.ENDED, ended_rows)
         txn.delete_many(Table.HELD, lease_keys)
+        if timer_keys:
+            txn.delete_many(Table.TIMERS, timer_keys)
         for holder, count in completions_by_session.items():
             ctx.sessions[holder].held_count -= count
         # Move the tasks from the running to the completed counters of their queue and priority range (``band``).
@@ -183,7 +192,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
     return responses
 
 
-def _parse_header_class(ctx: ApplyContext, prefix: bytes) -> HeaderClass | None:
+def _parse_header_class(ctx: ApplyContext, prefix: bytes, *, allows_timers: bool) -> HeaderClass | None:
     """Return what is needed to complete a running task in bulk, or None if the task must be handled individually.
 
     ``prefix`` is the start of the task's packed record, with its state, flags, priority, queue and type. Tasks with the
@@ -193,7 +202,7 @@ def _parse_header_class(ctx: ApplyContext, prefix: bytes) -> HeaderClass | None:
     queue with its own retention period, or triggers a completion hook.
     """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
-    if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or version != RECORD_VERSION:
+    if state != _RUNNING or (flags & _GENERAL_PATH_FLAGS and not allows_timers) or version != RECORD_VERSION:
         return None
     if queue in ctx.queue_settings.with_retention or (
         ctx.hooks.by_type and ctx.hooks.find_template(ctx.types.names[type_], ctx.queues.names[queue], "completed")

@@ -17,6 +17,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.attempts import report as report_module
 from tq.statemachine.attempts.history import STALE_ROWS_MAX
 from tq.statemachine.settings import Settings
+from tq.statemachine.tasks import task as task_module
 from tq.store.tables import Table
 
 STALE = int(ReportOutcome.STALE)
@@ -46,6 +47,42 @@ def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[i
             responses.append(d.apply(c.Report(SESSION, items, 5)))
     assert responses[0] == responses[1]
     assert bulk.digest() == general.digest()
+
+
+@pytest.mark.parametrize("outcome", [(Outcome.COMPLETE, ["t", b""]), (Outcome.FAIL, [["E", "m", "t"], False, None])])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"retry": Retry(2), "idempotency_key": "k", "priority": 0},
+        {"timeout_ms": None},
+        {"deadline_ms": 900},
+        {"expires_in_ms": 900},
+        {"result_ttl_ms": 5},
+        {"order_key": "o"},
+    ],
+)
+def test_tasks_with_timeouts_agree_on_both_paths(
+    options: dict[str, Any], outcome: tuple[Outcome, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> list[object]:
+        d = Driver()
+        d.open_session()
+        d.submit(1, 2, timeout_ms=50)
+        d.submit(3, **{"timeout_ms": 70, **options})
+        d.now_ms += 10
+        claimed, claimed_digest = d.apply(c.Claim(SESSION, 1, [], 3)), d.digest()
+        first, _second, third = [[id, fence] for id, fence, _session in claimed.granted]
+        d.now_ms += 10
+        reported = d.apply(c.Report(SESSION, [[*first, Outcome.COMPLETE, ["t", b""]], [*third, *outcome]], 5))
+        d.now_ms += 40
+        d.advance(c.Timer.TIMEOUT)
+        assert (d.state(1), d.state(2)) == ("completed", "scheduled")
+        return [claimed, claimed_digest, reported, d.digest()]
+
+    bulk = run()
+    monkeypatch.setattr(task_module, "read_bulk_timeouts", lambda _headers: {})
+    assert bulk == run()
 
 
 def test_repeated_outcome_is_already_and_different_outcome_is_stale() -> None:
