@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from functools import lru_cache
 from typing import NamedTuple
 
 from tq import limits
@@ -36,10 +37,11 @@ class Charge(NamedTuple):
     step: str = ""
     is_prefetched: bool = False
 
-    @classmethod
-    def unpack(cls, raw: bytes) -> Charge:
+    @staticmethod
+    @lru_cache(maxsize=64)  # The charges of one claim are usually equal.
+    def unpack(raw: bytes) -> Charge:
         uses, *fields = cbor.loads_shaped(raw)
-        return cls(uses_from_wire(uses), *fields)
+        return Charge(uses_from_wire(uses), *fields)
 
     def pack(self) -> bytes:
         return cbor.dumps(self if self.is_prefetched else self[:-1])
