@@ -74,6 +74,8 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
         return any(_is_compatible(returned, member, depth) for member in union_members(accepted))
     if stream_type(accepted, is_async=True) is not None and get_origin(returned) is not GroupResults:
         return False  # Only a group's results can be streamed.
+    if returned is accepted and isinstance(returned, type):
+        return True
     returned_shapes, accepted_shapes = find_list_shapes(returned), find_list_shapes(accepted)
     # Both types are written as lists, so compare their items. `returned` is not a union, so it has only one shape.
     if returned_shapes and accepted_shapes:
