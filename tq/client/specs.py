@@ -124,6 +124,14 @@ def with_payload(spec: TaskSpec, payload: bytes, content_type: str) -> TaskSpec:
     return copy
 
 
+def with_dependencies(spec: TaskSpec, id: TaskId, depends_on: tuple[TaskId | After, ...]) -> TaskSpec:
+    """Return a copy of a task with another ID and dependencies. Like ``with_payload``, it converts no field again."""
+    copy = _new(TaskSpec)
+    copy.__dict__.update(spec.__dict__, id=id, depends_on=depends_on)
+    copy.__dict__.pop(_ENVELOPE_KEY, None)
+    return copy
+
+
 class SpecTemplate:
     """Quickly creates tasks that differ only in payload and ID, such as the calls of one function.
 
