@@ -765,7 +765,9 @@ def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
         numbers = _option_numbers(options)
     except (ValueError, InvalidRequest):
         return 1
-    return max([format_by_option.get(number, 1) for number in numbers], default=1)
+    if numbers.isdisjoint(_NEWER_OPTIONS):  # A value, such as the default backoff, can contain a marker too.
+        return 1
+    return max([format_by_option.get(number, 1) for number in numbers])
 
 
 def _encoded_suffixes(number: int) -> list[bytes]:
@@ -877,6 +879,7 @@ _ROW_ID, _ROW_TYPE, _ROW_QUEUE, _ROW_PRIORITY = 0, 1, 3, 4  # Positions in a dec
 _ROWS_MAX = 0xFFFF  # The most specs that `loads_joined` can decode together.
 _ID_AND_ARRAY_HEADER_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
 _ID_END = 18  # The earliest offset after the ID: two headers and 16 bytes.
+_NEWER_OPTIONS = frozenset(FIRST_FORMAT)
 _NEWER_OPTION_MARKERS = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
 _NEWER_OPTION_PATTERN = re.compile(b"|".join(map(re.escape, _NEWER_OPTION_MARKERS)))
 _SEARCHED_TASK_BYTES_MAX = 256
