@@ -14,6 +14,7 @@ ENCODERS = {
     "app/declarations.py describe_task": "a description for the manifest",
     "app/hooks.py _encode_template": "a hook has no caller",
     "app/task.py check": "validation only",
+    "app/workflows/submit.py _would_exceed_request": "it only measures the size",
     "client/restricted_hooks.py _check_headers": "validation only",
     "client/operations/promises.py _send_outcome": "a promise that is completed early never runs",
     "contrib/django/task_options.py validate_options": "validation only",

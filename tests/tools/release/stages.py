@@ -17,7 +17,7 @@ SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
 SYSTEM_TESTS = ("tests/system/",)
 WORKER_TESTS = (
     *(f"tests/unit/{name}/" for name in ("app", "runtime", "testing", "worker")),
-    *(f"tests/integration/cluster/{name}/" for name in ("tasks", "workers")),
+    *(f"tests/integration/cluster/{name}/" for name in ("embedded", "tasks", "workers")),
 )
 DIFFERENCES = "tests/tools/released_tests/differences.toml"
 DOCUMENTS = (".md", "docs/reference/capacity.svg", DIFFERENCES)

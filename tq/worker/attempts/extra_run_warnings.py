@@ -23,7 +23,7 @@ EXTRA_RUN_HINTS: Final = {
         "Give each blocking call a timeout that is shorter than the task's"
     ),
     BATCH_REPEATED_EVENT: (
-        "tq splits a failed batch to find the bad item, even with `give_up_on`, `Fatal` or a single attempt. "
+        "tq splits a failed batch to find the bad item, even with `give_up_on` or a single attempt. "
         "Return the exception as that item's result instead of raising it"
     ),
 }
@@ -56,5 +56,7 @@ class ExtraRunWarnings:
 
     def check_failure(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Report an item that runs again only because its whole batch has failed."""
-        if failure.is_shared and (failure.is_permanent or attempt.context.max_attempts == 1):
+        # `Fatal` alone gets no warning, because it is how a handler asks for a split when it cannot find the bad item.
+        has_given_up = failure.is_permanent and attempt.handler.give_up_on is not None
+        if failure.is_shared and (has_given_up or attempt.context.max_attempts == 1):
             self._warn(BATCH_REPEATED_EVENT, attempt.context.type, attempt.id)

@@ -76,7 +76,7 @@ def test_handler_that_stops_in_time_is_not_reported():
     [
         ({"retry": ONCE}, KeyError, 4, True, 1),
         ({"give_up_on": KeyError}, KeyError, 4, True, 1),
-        ({}, Fatal, 4, True, 1),
+        ({}, Fatal, 4, True, 0),
         ({"retry": Retry(max_attempts=2)}, KeyError, 4, True, 0),
         ({"retry": ONCE}, KeyError, 1, True, 0),
         ({"retry": ONCE}, KeyError, 4, False, 0),
