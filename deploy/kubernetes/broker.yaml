@@ -1,6 +1,6 @@
 # Three brokers, and the updater that replaces their pods.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 0f03829144ab4740).
+# Generated from deploy/helm/tq by `make manifests` (checksum 1627ae2725cd01ad).
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

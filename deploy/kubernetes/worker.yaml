@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 90c0de7c18b754f9).
+# Generated from deploy/helm/tq by `make manifests` (checksum 941f10c5901bc859).
 ---
 apiVersion: apps/v1
 kind: Deployment
