@@ -29,6 +29,7 @@ from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskEvent
 from tq.client.sync_client import Client
+from tq.client.unserved_queues import CHECK_INTERVAL_MS, raise_if_unserved
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -40,6 +41,7 @@ from tq.errors import (
 )
 from tq.model import step_record
 from tq.model.enums import FINAL_STATE_NAMES
+from tq.protocol.addresses import is_embedded
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds, as_optional_seconds
 from tq.worker.context import CURRENT, AttemptContext, waiting_for_tasks
@@ -167,6 +169,8 @@ class Completed(Generic[T]):
     def _start_watching(self, client: Any) -> Effects[None]:
         """Subscribe to task events and only then read the current states, so that no completion is missed."""
         self._start_timeout(client)
+        if self._poll_s is None and not self._app.has_client_override and is_embedded(self._app.brokers):
+            self._poll_s = CHECK_INTERVAL_MS / 1000
         if (yield from self._may_subscribe()):
             subscribe = partial(client.events, timeout=self._poll_s, kind=FINAL_EVENTS)
             with suppress(PermissionDenied):
@@ -287,9 +291,7 @@ class Completed(Generic[T]):
         """
         if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
             self._mark_finished(event.id)
-        # Without a timeout there is no poll interval, so None means that the event stream has ended. The exception is a
-        # caller with a step history (`_is_durable`), which always polls.
-        elif event is None and self._timeout is None and not self._is_durable:
+        elif event is None and self._poll_s is None:  # The event stream has ended.
             raise WaitTimeout(
                 f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. "
                 "Check that a worker serves the task type and queue."
@@ -304,6 +306,8 @@ class Completed(Generic[T]):
             return
         if self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
             raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
+        if self._timeout is None:
+            raise_if_unserved(self._app.brokers)
         if self._is_durable and self._is_poll_over():
             raise _PollOver  # Return to the durable wait, which checks whether to suspend the task.
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tq.app.embedded.inherited_queues import share_queue
 from tq.app.embedded.loading import load_app
 from tq.app.embedded.options import EmbeddedOptions
+from tq.app.embedded.worker_watch import WorkerWatch
 from tq.errors import ConfigError, TqError
 from tq.net.embedded.directory import check_installation, check_queue, create_queue, directory_of
 from tq.net.embedded.shared_broker import Polling, SharedBroker, get_broker
@@ -86,6 +87,7 @@ class EmbeddedRun:
             yield
         if self._broker is not None:  # The outage of a cluster must not delay its application's start.
             yield from _wait_while(lambda: worker.is_running and worker.find_problem(), REGISTRATION_S)
+            self._opened.enter_context(WorkerWatch(self._app.brokers, self._has_any_worker, self.options.drain_s))
         if worker.failure is not None:
             raise worker.failure
 
@@ -101,7 +103,7 @@ class EmbeddedRun:
         if self._broker is None or self.worker is None:
             return
         try:
-            if self._app.client.workers(timeout=COUNT_TIMEOUT_S):
+            if self._has_any_worker():
                 return
             queues = self._app.client.queues(timeout=COUNT_TIMEOUT_S)
         except TqError as error:
@@ -120,6 +122,10 @@ class EmbeddedRun:
         finally:
             if self._broker is not None:
                 yield from self._broker.release()
+
+    def _has_any_worker(self) -> bool:
+        assert self.worker is not None
+        return self.worker.is_running or bool(self._app.client.workers(timeout=COUNT_TIMEOUT_S))
 
     def _use_broker(self, address: str) -> Polling:
         if not is_embedded(address):

@@ -17,7 +17,7 @@ import trio
 import uvloop
 
 from tests.integration.cluster.embedded.queues import WAIT_S, until
-from tq import App, InvalidState, ResourceFailed, Retry, TaskFailed, as_completed, current, resource, step
+from tq import App, InvalidState, ResourceFailed, Retry, TaskFailed, WaitTimeout, as_completed, current, resource, step
 from tq.contrib.outbox import create_tables, outbox
 
 ONCE = Retry(max_attempts=1)
@@ -214,6 +214,34 @@ def test_sigterm_starts_the_drain_and_reaches_the_host(app, directory, gate):
         assert (received, signal.getsignal(signal.SIGTERM)) == ([signal.SIGTERM], on_signal)
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+def test_unlimited_waits_end_after_sigterm(app, tmp_path):
+    progress = app.value("progress", int)
+
+    @app.task
+    def render() -> str:
+        return "rendered"
+
+    waits = [
+        lambda: handle.result(),
+        lambda: asyncio.run(handle.aresult()),
+        lambda: list(as_completed([handle])),
+        lambda: list(handle.stream()),
+        lambda: list(progress.watch(handle)),
+    ]
+    previous = signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    try:
+        with ThreadPoolExecutor(len(waits)) as requests, app.embedded(tmp_path, drain=0):
+            signal.raise_signal(signal.SIGTERM)
+            until(lambda: not app.client.workers())
+            handle = render.submit()
+            errors = [request.exception(WAIT_S) for request in [*map(requests.submit, waits)]]
+            assert [type(error) for error in errors] == [WaitTimeout] * len(waits)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    with app.embedded(tmp_path):
+        assert handle.result() == "rendered"
 
 
 def test_error_has_the_lines_that_the_host_wrote(app, directory, caplog):
