@@ -192,26 +192,36 @@ def parse_valid(encoded_tasks: Sequence[bytes]) -> dict[int, Spec]:
 
 
 def split_payload(raw: bytes) -> tuple[bytes, bytes] | None:
-    """Split a valid encoded task without decoding it, and return its template and its payload.
+    """Split an encoded task without decoding it, and return its template and its payload.
 
-    Tasks with the same template differ only in their ID and payload. The result is None for an unusual encoding, or a
-    payload of 64 KiB or more.
+    Tasks with the same template differ only in their ID and payload, so either all are well-formed or none is. The
+    result is None if the ID, type or payload is malformed or unusually encoded, or if the payload has 64 KiB or more.
     """
-    type_header = raw[_ID_AND_ARRAY_HEADER_BYTES]
-    if raw[1] != 0x40 + limits.ID_BYTES or type_header > 0x78:
-        return None
-    # CBOR stores a length below 24 in the header's first byte. The values 24 and 25 announce one or two more bytes.
-    at = _ID_AND_ARRAY_HEADER_BYTES + 1
-    at += type_header - 0x60 if type_header < 0x78 else 1 + raw[at]
-    size, start = raw[at] - 0x40, at + 1
-    if size == 24:
-        size, start = raw[start], start + 1
-    elif size == 25:
-        size, start = raw[start] << 8 | raw[start + 1], start + 2
-    elif size > 25:
+    try:
+        type_header = raw[_ID_AND_ARRAY_HEADER_BYTES]
+        if raw[1] != 0x40 + limits.ID_BYTES or not 0x60 <= type_header <= 0x78:
+            return None
+        # CBOR stores a length below 24 in the header's first byte. The values 24 and 25 announce one or two more bytes.
+        at = _ID_AND_ARRAY_HEADER_BYTES + 1
+        at += type_header - 0x60 if type_header < 0x78 else 1 + raw[at]
+        size, start = raw[at] - 0x40, at + 1
+        if size == 24:
+            size, start = raw[start], start + 1
+        elif size == 25:
+            size, start = raw[start] << 8 | raw[start + 1], start + 2
+        elif not 0 <= size < 24:
+            return None
+    except IndexError:
         return None
     end = start + size
+    if end > len(raw):
+        return None
     return raw[:1] + raw[_ID_AND_ARRAY_HEADER_BYTES:at] + raw[end:], raw[start:end]
+
+
+def parse_like(other: Spec, raw: bytes, payload: bytes) -> Spec:
+    """Return ``parse(raw)`` for a task that has this payload and the template of ``other`` (see ``split_payload``)."""
+    return _new_tuple(Spec, (raw[2:_ID_END], other.type, payload, *other[3:]))
 
 
 def _parse_or_error(raw: bytes) -> Spec | TqError:
@@ -319,14 +329,14 @@ def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int
     for the encoded numbers of such options (``_NEWER_OPTION_MARKERS``), which rarely occur in names, numbers or JSON.
     """
     with_options = [raw for raw in encoded_tasks if raw[:1] not in _FIRST_BYTES_WITHOUT_OPTIONS]
-    if len(with_options) <= 1:
-        return _format_of(with_options[0], format_by_option) if with_options else 1
-    if sum(map(len, with_options)) > _SEARCHED_TASK_BYTES_MAX * len(with_options):
-        return max([_format_of(raw, format_by_option) for raw in with_options])
+    if not with_options:
+        return 1
+    if len(with_options) == 1 or sum(map(len, with_options)) > _SEARCHED_TASK_BYTES_MAX * len(with_options):
+        return _highest_format(with_options, format_by_option)
     after_ids = b"".join([raw[_ID_END:] for raw in with_options])
     markers = [marker for marker in _NEWER_OPTION_MARKERS if after_ids.find(marker) >= 0]  # `in` takes twice as long
     candidates = {raw for marker in markers for raw in with_options if raw.find(marker, _ID_END) > 0}
-    return max([_format_of(raw, format_by_option) for raw in candidates], default=1)
+    return _highest_format(candidates, format_by_option)
 
 
 def later_options(spec: Spec) -> dict[int, Any]:
@@ -655,6 +665,7 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
 
 _UNSIGNED, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5  # CBOR major types.
 _FIELDS = (("id", _BYTES), ("type", _TEXT), ("payload", _BYTES), ("queue", _TEXT), ("priority", _UNSIGNED))
+_FIELDS_AFTER_ID: tuple[tuple[str, int], ...] = _FIELDS[1:]
 _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 
@@ -746,25 +757,32 @@ def _flatten_options(options: bytes) -> list[Any]:
     return pairs
 
 
-def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
-    """Return the lowest log entry format that supports all options of one encoded task, or 1 if the task is malformed.
+def _highest_format(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int]) -> int:
+    """Return the highest format that the options of any well-formed task need. Equal options are examined once."""
+    highest, seen = 1, {JSON_OPTIONS}
+    for raw in encoded_tasks:
+        try:
+            options = raw[_options_at(raw) :]
+            if options not in seen:
+                format_ = _format_of_options(options, format_by_option)
+                # Splitting raises an error if the leading fields are malformed.
+                if format_ > highest and (_split_options_fast(raw) or _split_options(raw)):
+                    highest = format_
+                seen.add(options)
+        except (IndexError, ValueError, InvalidRequest):
+            continue  # The task is rejected when its entry is applied.
+    return highest
+
+
+def _format_of_options(options: bytes, format_by_option: Mapping[int, int]) -> int:
+    """Return the lowest log entry format that supports an encoded map of options. Raises ValueError.
 
     ``format_by_option`` maps option numbers to the formats that they need. Decoding is skipped unless the encoded
     options contain the number of an option that is newer than format 1 (``_NEWER_OPTION_MARKERS``).
     """
-    try:
-        fields_and_options = _split_options_fast(raw)
-        if fields_and_options is None:  # The spec is large or unusually encoded. Avoid copying its payload for now.
-            options = raw[_options_at(raw) :]
-        else:
-            _fields, options = fields_and_options
-        if options == JSON_OPTIONS or _NEWER_OPTION_PATTERN.search(options) is None:
-            return 1
-        if fields_and_options is None:
-            _fields, options = _split_options(raw)  # This also validates the leading fields.
-        numbers = _option_numbers(options)
-    except (ValueError, InvalidRequest):
+    if _NEWER_OPTION_PATTERN.search(options) is None:
         return 1
+    numbers = _option_numbers(options)
     if numbers.isdisjoint(_NEWER_OPTIONS):  # A value, such as the default backoff, can contain a marker too.
         return 1
     return max([format_by_option.get(number, 1) for number in numbers])
@@ -784,12 +802,24 @@ def _encoded_suffixes(number: int) -> list[bytes]:
 def _options_at(raw: bytes) -> int:
     """Return the offset of the options in an encoded task that has some, by skipping the fields before them.
 
-    Raises ValueError.
+    The common headers are read inline, because a call for each would dominate. Raises IndexError or ValueError.
     """
-    _major, _count, offset = _read_header(raw, 0)
-    for _field in _FIELDS:
-        major_type, length, offset = _read_header(raw, offset)
-        if major_type != _UNSIGNED:  # A string's content follows its CBOR header. An integer consists only of a header.
+    if raw[:2] == _ARRAY_OF_SIX_AND_ID_HEADERS:
+        offset, fields = _ID_END, _FIELDS_AFTER_ID
+    else:
+        offset, fields = _read_header(raw, 0)[2], _FIELDS
+    for _field in fields:
+        header = raw[offset]
+        length = header & 31
+        if length < 24:
+            offset += 1
+        elif length == 24:
+            length, offset = raw[offset + 1], offset + 2
+        elif length == 25:
+            length, offset = raw[offset + 1] << 8 | raw[offset + 2], offset + 3
+        else:
+            _major, length, offset = _read_header(raw, offset)
+        if header >> 5 != _UNSIGNED:  # A string's content follows its header. An integer consists only of a header.
             offset += length
     return offset
 

@@ -425,3 +425,35 @@ def test_option_cache_distinguishes_different_bytes() -> None:
             parse(raw_of(b"p", {5: 0}))
     long = {"h" * 100: "v" * 500}
     assert parse(raw_of(b"p", {11: long})).headers == tuple(long.items())
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout_ms": 5, "retry": Retry(7)}, {"fair_key": "k"}])
+@pytest.mark.parametrize(("type_chars", "payload_bytes"), [(1, 0), (23, 23), (24, 24), (4, 256)])
+def test_tasks_with_one_template_parse_alike_even_if_they_are_corrupt(options, type_chars, payload_bytes):
+    valid = encode(Spec(ID, "t" * type_chars, bytes(payload_bytes), **options))
+    raws = [valid, encode(Spec(ID[::-1], "t" * type_chars, b"other", **options)), valid + b"\0"]
+    for at in range(len(valid)):
+        raws.append(valid[:at])
+        raws += [valid[:at] + bytes([byte]) + valid[at + 1 :] for byte in b"\0\x3f\x40\x41\x58\x59\x5a\x5f\x78\x86"]
+    firsts: dict[bytes, tuple[Spec | None, int]] = {}
+    for raw in raws:
+        if split := task_spec.split_payload(raw):
+            template, payload = split
+            spec, format_ = task_spec.parse_valid([raw]).get(0), task_spec.format_of([raw])
+            first, first_format = firsts.setdefault(template, (spec, format_))
+            assert spec == (first and task_spec.parse_like(first, raw, payload))
+            assert format_ == first_format
+    assert (parse(valid), task_spec.format_of([valid])) in firsts.values()
+
+
+@pytest.mark.parametrize("payload_bytes", [0, 1_000, 70_000])
+@pytest.mark.parametrize("position", range(3))
+def test_one_task_with_a_newer_option_decides_the_format_of_its_batch(payload_bytes, position):
+    specs = [Spec(ID, "echo", bytes(payload_bytes), retry=Retry(7))] * 3
+    assert task_spec.format_of(map(encode, specs)) == 1
+    specs[position] = specs[position]._replace(fair_key="k")
+    assert task_spec.format_of(map(encode, specs)) == task_spec.FIRST_FORMAT[Option.FAIR_KEY]
+    raw = encode(specs[position])
+    malformed = raw.replace(b"echo", b"\xffcho")
+    assert task_spec.format_of([malformed]) == 1
+    assert task_spec.format_of([malformed, raw]) == task_spec.FIRST_FORMAT[Option.FAIR_KEY]

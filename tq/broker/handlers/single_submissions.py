@@ -129,7 +129,9 @@ class SingleSubmissions:
         if len(requests) == 1:
             self._handle_separately(requests)
         else:
-            for key, group in groupby(requests, self._choose_batch):
+            # Usually all formats are mergeable, and one check of the whole list is much faster.
+            is_mergeable = self._has_mergeable_format([message.specs[0] for _, message, _ in requests])
+            for key, group in groupby(requests, partial(self._choose_batch, is_mergeable)):
                 batch = list(group)
                 if key is None or not self._try_propose_together(key, batch):
                     self._handle_separately(batch)
@@ -142,13 +144,16 @@ class SingleSubmissions:
             )
             run_or_send_error(connection, message.rid, partial(submit, connection, message, arrived_s=arrived_s))
 
-    def _choose_batch(self, request: _Request) -> _BatchKey | None:
+    def _has_mergeable_format(self, specs: list[bytes]) -> bool:
+        # The proposer rejects a whole command if some node cannot read its format.
+        formats = _OTHER_FORMATS if self._replica.machine.format >= _INDEPENDENT_FORMAT else FIRST_FORMAT
+        return format_of(specs, formats) == MERGEABLE_FORMAT
+
+    def _choose_batch(self, is_format_checked: bool, request: _Request) -> _BatchKey | None:
         """Check a request's options and queue restrictions. Return None if it needs the ordinary handler."""
         connection, message, _arrived_s = request
         machine, scope = self._replica.machine, connection.principal.queues
-        # The proposer rejects a whole command if some node cannot read its format.
-        formats = _OTHER_FORMATS if machine.format >= _INDEPENDENT_FORMAT else FIRST_FORMAT
-        if format_of(message.specs, formats) != MERGEABLE_FORMAT:
+        if not is_format_checked and not self._has_mergeable_format(message.specs):
             return None
         if scope.is_unrestricted:
             return _UNSCOPED

@@ -64,7 +64,7 @@ class UpcomingTasks:
             if template in self._lanes:
                 return self._lanes[template]
             spec = task_spec.parse(raw)
-        except (IndexError, TqError):
+        except TqError:
             return None  # The state machine rejects the malformed task.
         if spec.delay_ms or spec.not_before_ms is not None or spec.depends_on:
             return None

@@ -60,6 +60,18 @@ def test_bulk_and_general_paths_agree(batch: list[dict[str, Any]], atomic: bool)
     assert general.machine.ready_counts == bulk.machine.ready_counts
 
 
+@pytest.mark.parametrize("options", [{"retry": Retry(7)}, {"delay_ms": 5}, {"timeout_ms": -1}])
+@pytest.mark.parametrize("last_payload_bytes", [1, 20_000])
+def test_parsing_once_per_template_changes_nothing(monkeypatch, options, last_payload_bytes) -> None:
+    sizes = [0, 30, 300, last_payload_bytes]
+    command = c.Submit([encode(Spec(id_of(n), "echo", bytes(size), **options)) for n, size in enumerate(sizes)])
+    shared, separate = Driver(), Driver()
+    applied = shared.apply(command)
+    monkeypatch.setattr(submit_module, "_TEMPLATES_MAX", 0)
+    assert separate.apply(command) == applied
+    assert separate.digest() == shared.digest()
+
+
 def _must_not_be_used(*_args: Any) -> Any:
     raise AssertionError("the other path was to be tested")
 
