@@ -38,7 +38,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.workflow_parts import PARTS_MAX, PartRole
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import OWNERSHIP_FORMAT
+from tq.statemachine.log_formats import CANCELLED_HANDLERS_FORMAT, OWNERSHIP_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -68,6 +68,7 @@ class Workflow(NamedTuple):
         last_step: The latest step that has been submitted.
         is_submitted: Whether all of its requests have been accepted.
         restarted_by: The ``parent`` of its latest ``CancelRequest``.
+        has_resumed_part: Whether a cancelled part has been retried on its own since the workflow's latest retry.
     """
 
     id: bytes
@@ -80,6 +81,7 @@ class Workflow(NamedTuple):
     is_submitted: bool = False
     restarted_by: bytes = b""
     cancellation: int = Cancellation.NONE
+    has_resumed_part: bool = False
 
 
 class Part(NamedTuple):
@@ -101,8 +103,15 @@ def read(txn: ReadTxn, id: bytes) -> Workflow | None:
 
 
 def write(txn: Txn, workflow: Workflow) -> None:
-    _id, *fields, cancellation = workflow
-    txn.put(Table.KEYS, keys.workflow(workflow.id), cbor.dumps([*fields, int(cancellation)]))
+    _id, *fields, cancellation, has_resumed_part = workflow
+    newer_fields = [True] if has_resumed_part else []  # Before format 12, a record ends with its cancellation.
+    txn.put(Table.KEYS, keys.workflow(workflow.id), cbor.dumps([*fields, int(cancellation), *newer_fields]))
+
+
+def mark_resumed(ctx: ApplyContext, item: Task | Group) -> None:
+    """Record that a cancelled item is being retried, because its state will no longer show the cancellation."""
+    if ctx.state_format >= CANCELLED_HANDLERS_FORMAT and (workflow := find_creator(ctx.txn, item)) is not None:
+        write(ctx.txn, workflow._replace(has_resumed_part=True))
 
 
 def add_part(txn: Txn, workflow_id: bytes, part: Part, *, is_owned: bool) -> None:

@@ -68,8 +68,8 @@ def advance(
         cursor, stopping = _examine(ctx, workflow, cursor.number)
         if not cursor.is_restarting:
             return Progress(cursor, stopping, cost=SLICE_PARTS)
-    if workflow.cancellation:
-        records.write(ctx.txn, workflow._replace(cancellation=Cancellation.NONE))
+    if workflow.cancellation or workflow.has_resumed_part:
+        records.write(ctx.txn, workflow._replace(cancellation=Cancellation.NONE, has_resumed_part=False))
     parts, has_restarted = records.read_parts_from(ctx.txn, workflow.id, cursor.number, SLICE_PARTS), False
     cost = max(1, limits.GROUP_WORK_COST * len(parts))
     # Only a slice that has all of the remaining parts can tell that no step was cancelled.
@@ -89,7 +89,7 @@ def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[
     The handle from ``submit()`` cancels by ID, which the record does not show. Once the steps have finished, its
     cancellation therefore looks like that of only the handlers. That handle's retry applies the same rule.
     """
-    if workflow.cancellation or ctx.state_format < CANCELLED_HANDLERS_FORMAT:
+    if workflow.cancellation or workflow.has_resumed_part or ctx.state_format < CANCELLED_HANDLERS_FORMAT:
         return []
     handlers = [part for part in parts if part.is_error_handler and is_cancelled(ctx, part.id)]
     if not handlers:

@@ -66,3 +66,20 @@ def test_handler_is_restored_if_a_step_reached_its_deadline_while_stopping(cance
         assert handles[cancelled].cancel(wait=60) == "dead"
         handles[retried].retry()
         assert shop.find("refund").result() == "refund"
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize(
+    ("cancelled", "retried"), [("original", "original"), ("original", "saved"), ("saved", "saved")]
+)
+def test_handler_is_restored_after_a_cancelled_step_was_retried_by_its_id(cancelled, retried, is_group):
+    with Shop().running() as shop:
+        shop.broken = {"ship"}
+        ship = group([shop.call("ship")]) if is_group else shop.call("ship")
+        handle = ship.on_failure(shop.work.options(tags=["refund"]), "refund", 0).submit()
+        handles = {"original": handle, "saved": shop.app.workflow(handle.id)}
+        handles[cancelled].cancel(wait=60)
+        shop.app.client.retry(handle.id)
+        shop.advance(60)
+        handles[retried].retry()
+        assert shop.find("refund").result() == "refund"

@@ -65,8 +65,8 @@ def test_part_keeps_its_updated_time(option, updated_s):
 
 
 @pytest.mark.parametrize("is_by_id", [False, True])
-@pytest.mark.parametrize("cause", ["own retry", "backoff"])
-def test_part_that_was_already_delivered_keeps_its_time(cause, is_by_id):
+@pytest.mark.parametrize(("cause", "keeps_time"), [("own retry", False), ("backoff", True)])
+def test_delivered_part_keeps_its_latest_start_time(cause, keeps_time, is_by_id):
     with Shop().running() as shop:
         if cause == "own retry":
             handle = shop.call("mail", not_before=shop.at(DUE_S)).submit()
@@ -80,8 +80,9 @@ def test_part_that_was_already_delivered_keeps_its_time(cause, is_by_id):
         assert shop.started_s.pop("mail") < 1
         handle.cancel(wait=60)
         (shop.app.workflow(handle.id) if is_by_id else handle).retry()
+        expected_s = DUE_S if keeps_time else shop.now_s
         shop.advance(DUE_S + 1 - shop.now_s)
-        assert DUE_S <= shop.started_s["mail"] < DUE_S + 1
+        assert shop.started_s["mail"] == pytest.approx(expected_s, abs=0.5)
 
 
 def test_plain_tasks_workflow_skips_a_delay():
