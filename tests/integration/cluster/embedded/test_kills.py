@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.cluster.embedded import churning_host, held_tasks
 from tests.integration.cluster.embedded.held_tasks import app, echo, thumbnail
-from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, until
+from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, run_script, until
 from tests.integration.cluster.processes import ROOT, eventually
 from tests.support.embedded_host import create_worker
 
@@ -95,3 +95,40 @@ def test_no_task_is_lost_while_hosts_join_leave_and_die(sandbox, seed, rounds):
     with app.embedded(directory):
         assert {echo.handle(id).result(timeout=WAIT_S) for id in acknowledged.read_text().split()} == {7}
     assert not [each for each in psutil.process_iter(["cwd"]) if (each.info["cwd"] or "").startswith(str(folder))]
+
+
+def test_task_that_kills_its_host_is_logged_by_the_next_run(tmp_path):
+    script = """
+import os, tq
+app = tq.App()
+
+@app.task
+def resize() -> None:
+    os._exit(9)
+
+with app.embedded("queue", concurrency=0):
+    handle = resize.options(unique="photo").submit()
+    print(handle.id, flush=True)
+with app.embedded("queue"):
+    handle.result()
+"""
+    runs = [run_script(tmp_path, script) for _ in range(2)]
+    assert [(run.returncode, run.stdout.strip() in run.stderr) for run in runs] == [(9, False), (9, True)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an OOM score")
+def test_oom_killer_prefers_a_tasks_process_to_the_host(tmp_path):
+    script = """
+import pathlib, tq
+app = tq.App()
+
+@app.task(executor="process")
+def read_score() -> int:
+    return int(pathlib.Path("/proc/self/oom_score_adj").read_text())
+
+if __name__ == "__main__":
+    before = read_score()
+    with app.embedded("queue"):
+        print(read_score.submit().result(), read_score() - before)
+"""
+    assert run_script(tmp_path, script).stdout.split() == ["1000", "0"]
