@@ -304,7 +304,9 @@ class BulkCommand:
         )
         if preview.count == 0:
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
-        elif preview.as_of is not None:
+            return
+        self._warn_about_start_times()
+        if preview.as_of is not None:
             print_message(
                 "to exclude tasks that are newer than this preview, add --as-of "
                 f"{times.format_timestamp(preview.as_of)}"
@@ -329,6 +331,7 @@ class BulkCommand:
             self._suggest_run_again()
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
             raise typer.Exit
+        self._warn_about_start_times()
         description = f"the first {limit:,} tasks" if preview.count == limit else _describe_matches(preview)
         confirm(
             self.context,
@@ -357,6 +360,12 @@ class BulkCommand:
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
         if job.stopped_by is not None:
             fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
+
+    def _warn_about_start_times(self) -> None:
+        if self.action == "retry":
+            print_message(
+                "a retry by filter ignores each task's `delay` and `not_before`. To start later, pass --delay"
+            )
 
     def _suggest_run_again(self) -> None:
         """For ``tq retry``, explain a likely reason why a task could not be retried, and name the alternative."""

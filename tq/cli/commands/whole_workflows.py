@@ -69,6 +69,8 @@ class WorkflowCommand:
         for root, workflow in self._workflows.items():
             tasks = format_members({**workflow.progress.members, "total": workflow.progress.total})
             print_message(f"the {action} would apply to workflow {root} and its tasks ({tasks})")
+        if action == "retry" and self._workflows:
+            print_message("the retry keeps each `not_before`, but can skip a `delay`. To start later, pass --delay")
         for id, error in self._lookup_errors.items():
             print_rejection(id, error.message)
         print_message("dry run: nothing was changed")

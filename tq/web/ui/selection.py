@@ -46,7 +46,8 @@ RETRY: Final = SelectionAction(
     "retried",
     "retry_task",
     ("dead", "cancelled", "expired", "skipped"),
-    "The tasks will run again, with their attempt counts reset.",
+    "The tasks will run again, with their attempt counts reset. They will not wait for their original delay or "
+    "start time.",
 )
 CANCEL: Final = SelectionAction(
     "cancel",

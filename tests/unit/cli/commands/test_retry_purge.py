@@ -276,3 +276,10 @@ def test_a_dry_run_for_a_group_states_how_many_tasks_are_in_it(action: str) -> N
 def test_a_key_that_may_not_read_can_still_confirm_a_purge() -> None:
     client = FakeClient(get=PermissionDenied("no"))
     assert run(client, "purge", ID, interactive=True, text="y\n").exit_code == 0
+
+
+@pytest.mark.parametrize("action", ["retry", "purge"])
+@pytest.mark.parametrize("options", [[], ["--dry-run"]], ids=["confirmation", "dry run"])
+def test_only_a_retry_warns_about_start_times(action: str, options: list[str]) -> None:
+    result = run(FakeClient(), action, "--queue", "mail", *options, interactive=True, text="n\n")
+    assert ("not_before" in result.stderr) == (action == "retry")
