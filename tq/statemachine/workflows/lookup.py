@@ -75,5 +75,7 @@ def _unrecorded_error(id: bytes) -> InvalidState:
     return InvalidState(
         f"cannot find the workflow of {id.hex()}, because the broker has no record of its steps. It was submitted "
         "before the upgrade to tq 0.10.0 was complete, with `depends_on` or the low-level client, or in several outbox "
-        "rows. Use the IDs of its individual tasks and groups"
+        "rows. Pass the ID of every step to `tq cancel` or `tq retry`, without `--workflow`. A group's ID covers its "
+        "members, but cancelling the last step does not stop the earlier ones. To find those, follow `depends_on` in "
+        f"`tq status {id.hex()}`, or in the status of a group's member"
     )
