@@ -3,13 +3,13 @@
 import asyncio
 import sqlite3
 from contextlib import closing
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import tq
 from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Retry, Unique, group
-from tq.contrib.outbox import outbox
+from tq.contrib.outbox import Relay, outbox, statements
 from tq.testing import inline, memory_broker
 
 HOUR = 3_600
@@ -21,6 +21,11 @@ runs = []
 def note(name: str = "a") -> str:
     runs.append(name)
     return name
+
+
+@app.task
+def count(names: list[str]) -> int:
+    return len(names)
 
 
 @app.task(retry=Retry(max_attempts=3, backoff_base=HOUR, jitter=0))
@@ -158,15 +163,71 @@ def test_invalid_arguments_are_rejected(broker, arguments):
         note.submit().update(**arguments)
 
 
-def test_key_needs_exactly_one_holder(broker):
+each_change_by_key = pytest.mark.parametrize(
+    "change",
+    [lambda: app.client.update(Unique("k"), delay=5 * HOUR), lambda: app.client.cancel(Unique("k"))],
+    ids=["update", "cancel"],
+)
+
+
+@each_change_by_key
+def test_key_needs_exactly_one_holder(broker, change):
     first = note.options(unique="k").submit()
     first.cancel()
     with pytest.raises(NotFound):
-        app.client.update(Unique("k"), delay=0)
+        change()
     note.options(unique="k").submit()
     broker.client.retry(first.id)
     with pytest.raises(Conflict):
-        app.client.update(Unique("k"), delay=0)
+        change()
+
+
+@pytest.mark.parametrize("unique", ["k", Unique("k", during="pending"), Unique("k", seconds=HOUR)])
+def test_cancel_by_key(unique):
+    with inline(app):
+        handle = note.options(unique=unique, delay=timedelta(days=3_000)).submit()
+        assert app.client.cancel(Unique("k")) == handle.status().state == "cancelled"
+
+
+def test_cancel_by_key_waits_for_a_running_task(broker):
+    broker.run(app)
+    handle = work.options(unique="k").submit()
+    broker.advance(1)
+    assert app.client.cancel(Unique("k"), wait=30) == handle.status().state == "cancelled"
+
+
+@pytest.fixture
+def with_outbox(tmp_path):
+    runs.clear()
+    with closing(sqlite3.connect(tmp_path / "db")) as database, memory_broker(start=datetime.now(UTC)) as broker:
+        database.executescript(";".join(statements("sqlite")))
+        broker.run(app)
+        yield broker, database, Relay(f"sqlite:///{tmp_path}/db", app)
+
+
+@each_change_by_key
+def test_key_selects_a_task_once_it_has_left_the_outbox(with_outbox, change):
+    broker, database, relay = with_outbox
+    with database, outbox(database):
+        note.options(unique="k", delay=HOUR).submit()
+    with pytest.raises(NotFound):
+        change()
+    relay.send()
+    change()
+    broker.advance(2 * HOUR)
+    assert runs == []
+
+
+def test_workflow_from_several_outbox_rows_is_cancelled_through_its_dependencies(with_outbox):
+    broker, database, relay = with_outbox
+    with database, outbox(database):
+        id = group(note.options(delay=HOUR).task() for _ in range(1_001)).then(count).submit().id
+    relay.send()
+    with pytest.raises(InvalidState):
+        app.workflow(id).cancel()
+    app.client.cancel_many([id, *dict(app.client.get(id).depends_on)])
+    broker.advance(2 * HOUR)
+    assert runs == []
 
 
 def test_update_bypasses_an_outbox_with_a_warning(broker, caplog):

@@ -30,7 +30,7 @@ from tq.broker.leader.leases import LeaseTable
 from tq.broker.replica.leader_check import ConfirmLeader
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.queue_summary import QueueSummaryCache
-from tq.errors import BrokerUnavailable, NotLeader, PayloadTooLarge
+from tq.errors import BrokerUnavailable, NotLeader, PayloadTooLarge, TqError
 from tq.model import cbor
 from tq.model.enums import FINAL_STATE_NAMES, PART_INPUTS
 from tq.model.task_spec import parse
@@ -38,6 +38,8 @@ from tq.model.views import TaskView, ViewT
 from tq.protocol import messages as m
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.schedules import crons
+from tq.statemachine.tasks.key_holders import find_only_holder
+from tq.statemachine.tasks.task import Task, read_task
 from tq.statemachine.views import queries
 from tq.statemachine.views.listing import list_visible_tasks
 from tq.statemachine.views.open_undos import read_open_undos
@@ -97,6 +99,22 @@ class ReadHandlers:
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
         # Respond once this node has applied the log entry ``min_index``, so that the client sees its own writes.
         self._when_readable(requester, message.rid, message.min_index, respond)
+
+    @handles(m.FindHolder)
+    def find_holder(self, requester: Requester, message: m.FindHolder) -> None:
+        """Send the ID of a unique key's holder. A stale ID would make the caller cancel the wrong task."""
+        replica = self._replica
+
+        def read_visible(id: bytes) -> Task | None:
+            return read_task(replica.txn, id) if is_task_visible(replica.txn, requester, id) else None
+
+        def respond() -> None:
+            holder = find_only_holder(replica.txn, message.key, replica.machine.time_ms, read_visible)
+            if isinstance(holder, TqError):
+                raise holder
+            requester.send(m.HolderReply(message.rid, replica.applied_index, holder.id))
+
+        self._when_readable(requester, message.rid, 0, respond, linearizable=True)
 
     @handles(m.ListTasks)
     def list_tasks(self, requester: Requester, message: m.ListTasks) -> None:

@@ -55,6 +55,7 @@ def cancel(
             "any step or member, or of a task that returns it.",
         ),
     ] = False,
+    unique: Annotated[bool, typer.Option("--unique", help="Treat each ID as a unique key.")] = False,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -72,6 +73,11 @@ def cancel(
     Example: tq cancel --queue mail --state queued --dry-run
     """
     grace_s, wait_s = times.parse_duration("--grace", grace), times.parse_duration("--wait", wait)
+    if unique:
+        if not ids:
+            raise typer.BadParameter("this option requires a unique key as an argument", param_hint="--unique")
+        with connect(context, common) as client:
+            ids = [client._find_holder(key) for key in ids]
     if workflow:
         from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
 

@@ -1,22 +1,46 @@
-"""Finds other holders of a task's unique key. A manual retry does not check the key, so it can add a second one.
+"""Finds the holders of a unique key. A manual retry does not check the key, so it can add a second one.
 
-Keys with ``during="pending"`` are ignored, because an ordinary backoff can give them two holders.
+Keys with ``during="pending"`` never count as shared, because an ordinary backoff can give them two holders.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, pairwise
 from typing import Final
 
 from tq import limits
+from tq.errors import Conflict, NotFound, TqError
 from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import unique_ttl
 from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, read_task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 SCANNED_KEYS_MAX: Final = 50_000
+_HOLDERS_MAX: Final = 100  # Retries can give one unique key any number of holders.
+
+
+def find_only_holder(
+    txn: ReadTxn, key: str, now_ms: int, read_visible: Callable[[bytes], Task | None]
+) -> Task | TqError:
+    """Return the task that a key selects for an update or cancellation. ``read_visible`` omits hidden tasks."""
+    prefix = keys.unique_prefix(keys.hash_key(key))
+    ids = [row[keys.UNIQUE_HOLDER_ID] for row, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _HOLDERS_MAX)]
+    if timed_holder := unique_ttl.find_holder(txn, key, now_ms):
+        ids.append(timed_holder)
+    holders = [task for id in ids if (task := read_visible(id))]
+    if len(holders) > 1:
+        return Conflict(f"several tasks hold the unique key {key!r}. Select one of them by its ID")
+    if not holders:
+        return NotFound(
+            f"no task holds the unique key {key!r}, so nothing was changed. If the task is still in an outbox, it "
+            "keeps its original time, and submitting the key again does not replace it. In that case, repeat this call "
+            "after the relay has delivered the task",
+            detail={"purged": False},
+        )
+    return holders[0]
 
 
 def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:

@@ -44,6 +44,19 @@ def test_cli(shop):
     assert run(shop, id, "--delay", "0").returncode == 1
 
 
+def test_cli_cancels_by_key_only_in_the_queues_of_an_app_key(shop):
+    key = shop.admin.create_key("cancelling", "app", queues=["mine"]).key
+    ids = [shop.admin.submit("t", queue=queue, unique=f"in {queue}").id for queue in ("mine", "other")]
+    for arguments, code, state in (
+        (["--queue", "mine", "--yes"], 2, "pending"),
+        (["in mine", "in other"], 1, "pending"),
+        (["in mine", "--dry-run"], 0, "pending"),
+        (["in mine", "--wait", "30s"], 0, "cancelled"),
+    ):
+        result = tq_within("cancel", "--unique", *arguments, brokers=shop.broker.address, TQ_API_KEY=key)
+        assert (result.returncode, [shop.admin.get(id).state for id in ids]) == (code, [state, "pending"])
+
+
 def test_repeated_http_request_applies_once(shop):
     id = shop.admin.submit("t", unique="http").id
     first = post(shop, f"/tasks/{id}/update", {"priority": 1}, Idempotency_Key="k")

@@ -110,6 +110,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     ],
     m.GetValues: [(HIDDEN,), (THEIR_DEAD, "stage", 0, 1000)],
     m.PeekSignal: [(HIDDEN, "pay")],
+    m.FindHolder: [("only one",), ("unused",)],
     m.UpdateTask: [(AN_ID, task, 1_000, None, 1) for task in (HIDDEN, THEIR_DEAD, THEIR_GROUP, NOWHERE, "only one")],
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
