@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
@@ -100,6 +101,10 @@ class QueueDirectory(NamedTuple):
 
     def path(self, name: str) -> str:
         return os.path.join(self.root, name)
+
+    def make_private(self) -> None:
+        with suppress(PermissionError):  # A mounted volume can belong to root. Each file is created private too.
+            os.chmod(self.root, 0o700)
 
     def open_lock(self, name: str) -> FileLock:
         # NFS needs a writable descriptor for an exclusive lock. Only creating a queue may create `USERS_LOCK`.

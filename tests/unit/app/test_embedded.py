@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from contextlib import nullcontext
 
 import pytest
 
@@ -59,6 +60,16 @@ def test_client_needs_an_existing_queue_of_its_own_user(tmp_path, monkeypatch):
         Client(f"embedded:{tmp_path}")
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_only_an_empty_queue_is_reported_and_only_once(tmp_path, caplog, is_restored):
+    if is_restored:
+        (tmp_path / "identity").touch()
+        Client(f"embedded:{tmp_path}").close()
+    for _ in range(2):
+        create_queue(f"embedded:{tmp_path}")
+    assert caplog.text.count(str(tmp_path)) == (0 if is_restored else 1)
+
+
 def test_windows_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr("tq.portability.platforms.IS_WINDOWS", True)
     with pytest.raises(ConfigError, match="Windows"):
@@ -71,6 +82,26 @@ def test_nothing_starts_under_a_test_broker(tmp_path):
     with inline(app), app.embedded(tmp_path) as embedded:
         assert (one.submit().result(), embedded.start().health_problem()) == (1, None)
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("has_factory", [False, True])
+@pytest.mark.parametrize("method", ["start", "__enter__"])
+def test_resources_reach_only_the_current_test_broker(tmp_path, method, has_factory):
+    app = App(edition=2027, resources={"model": lambda: "factory"} if has_factory else {})
+
+    @app.task
+    def threaded(model: str = resource()) -> str:
+        return model
+
+    @app.task
+    async def coroutine(model: str = resource()) -> str:
+        return model
+
+    with inline(app):
+        getattr(app.embedded(tmp_path, resources={"model": "shared"}), method)()
+        assert threaded.submit().result() == coroutine.submit().result() == "shared"
+    with nullcontext() if has_factory else pytest.raises(ConfigError, match="model"), inline(app):
+        assert threaded.submit().result() == "factory"
 
 
 @pytest.mark.parametrize("timeout", [None, 5])

@@ -48,6 +48,7 @@ class Embedded:
         """
         app = self._app
         if app.has_client_override:
+            app._embedded_resources.update(self._options.resources)
             return self
         if (run := _runs.get(app)) is not None:
             if run.options._replace(resources={}) != self._options._replace(resources={}):
@@ -56,11 +57,11 @@ class Embedded:
             if self._options.address is not None:
                 select_brokers(app, self._options)
         elif gunicorn.is_preloading():
-            if is_embedded(address := select_brokers(app, self._options)):
-                create_queue(address)
+            if is_embedded(address := select_brokers(app, self._options)) and not gunicorn.switches_user():
+                create_queue(address)  # The rest of the import may submit tasks.
             gunicorn.call_in_each_web_worker(self.start)
         elif not is_worker():
-            self.__enter__()
+            self._open(is_quiet=False)
             call_before_exit(self._stop)
         return self
 
@@ -75,13 +76,7 @@ class Embedded:
         return None if run.worker is None else run.worker.find_problem()
 
     def __enter__(self) -> Self:
-        if (run := self._begin()) is not None:
-            try:
-                block_on(run.open(uses_host_loop=False))
-                block_on(run.start_worker())
-            except BaseException:
-                self._stop()
-                raise
+        self._open(is_quiet=True)  # This form is for scripts, which need no advice about deploys.
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -106,6 +101,15 @@ class Embedded:
                 stack.push_async_callback(self._async_client.aclose)
                 await _wait_for(run.stop_worker(), is_shielded=True)
 
+    def _open(self, *, is_quiet: bool) -> None:
+        if (run := self._begin()) is not None:
+            try:
+                block_on(run.open(uses_host_loop=False, is_quiet=is_quiet))
+                block_on(run.start_worker())
+            except BaseException:
+                self._stop()
+                raise
+
     def _begin(self) -> EmbeddedRun | None:
         """Register a new run, or return None under a test broker, which has its own workers."""
         if (module := LOADING_MODULE.get()) is not None:
@@ -114,6 +118,7 @@ class Embedded:
                 '`if __name__ == "__main__":`.'
             )
         if self._app.has_client_override:
+            self._app._embedded_resources.update(self._options.resources)
             return None
         run = EmbeddedRun(self._app, self._options)
         if _runs.setdefault(self._app, run) is not run:

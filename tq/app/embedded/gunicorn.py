@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from tq.errors import ConfigError
-from tq.runtime.frames import current_frames, module_of
+from tq.runtime.frames import current_frames, module_of, receiver_of
 
 WORKER_MODULE = "gunicorn.workers.base"
 
@@ -15,6 +16,12 @@ WORKER_MODULE = "gunicorn.workers.base"
 def is_preloading() -> bool:
     callers = set(map(module_of, current_frames()))
     return "gunicorn.arbiter" in callers and WORKER_MODULE not in callers and not _is_forked_worker()
+
+
+def switches_user() -> bool:
+    """Return whether the web workers of the preloading master will run as another user, as with ``--user``."""
+    servers = [receiver_of(frame) for frame in current_frames() if module_of(frame) == "gunicorn.arbiter"]
+    return os.geteuid() not in [getattr(getattr(server, "cfg", None), "uid", None) for server in servers]
 
 
 def call_in_each_web_worker(function: Callable[[], object]) -> None:

@@ -58,14 +58,14 @@ class EmbeddedRun:
         self._broker: SharedBroker | None = None
         self._opened = ExitStack()
 
-    def open(self, *, uses_host_loop: bool) -> Polling:
-        """Wait for the broker, and prepare the worker."""
+    def open(self, *, uses_host_loop: bool, is_quiet: bool = False) -> Polling:
+        """Wait for the broker, and prepare the worker. With ``is_quiet``, a new queue is not reported."""
         app, options = self._app, self.options
         if options.concurrency:
             _check_host()
         address = select_brokers(app, options)
         _warn_if_left_behind(options.address, address)
-        starting = self._use_broker(address)
+        starting = self._use_broker(address, is_quiet=is_quiet)
         next(starting, None)  # The broker starts while this process imports the worker.
         self._opened.callback(app.close)
         self._opened.enter_context(app)  # A handler's own `with app:` must not close the shared connection.
@@ -127,10 +127,10 @@ class EmbeddedRun:
         assert self.worker is not None
         return self.worker.is_running or bool(self._app.client.workers(timeout=COUNT_TIMEOUT_S))
 
-    def _use_broker(self, address: str) -> Polling:
+    def _use_broker(self, address: str, *, is_quiet: bool) -> Polling:
         if not is_embedded(address):
             return
-        create_queue(address)
+        create_queue(address, is_quiet=is_quiet)
         check_queue(address)
         self._opened.enter_context(share_queue(self._app, address))
         self._app.pins.clear()  # The directory may have been replaced since an earlier block.

@@ -11,6 +11,7 @@ from typing import Final
 
 import attrs
 
+from tq import portability
 from tq.auth import api_keys
 from tq.broker import run
 from tq.broker.embedded.lifetime import Lifetime, remove_socket, rotate_log
@@ -58,8 +59,7 @@ def main(root: str, start_lock_descriptor: int) -> int:
         config = _configure(directory, settings)
         _take_over(directory)
         rotate_log(directory)
-        if not os.path.exists(ADMIN_KEY):
-            atomic_write.replace(directory.path(ADMIN_KEY), f"{api_keys.new(RealRandom()).text}\n".encode())
+        _prepare_admin_key(directory)
         failures = run.run_until_stopped(config, Lifetime(directory, settings, on_ready))
     except (TqError, OSError) as error:
         failures = [error]
@@ -93,6 +93,16 @@ def _take_over(directory: QueueDirectory) -> None:
     raise ConfigError("the previous broker does not stop. Kill its process, `python -m tq.broker.embedded`")
 
 
+def _prepare_admin_key(directory: QueueDirectory) -> None:
+    """Create the key, or replace one that other users could read because a copy has dropped the file modes."""
+    path = directory.path(ADMIN_KEY)
+    if os.path.exists(path) and portability.is_needlessly_exposed(path):
+        directory.make_private()
+        os.unlink(path)
+    if not os.path.exists(path):
+        atomic_write.replace(path, f"{api_keys.new(RealRandom()).text}\n".encode())
+
+
 def _report(text: str) -> None:
     """Send the outcome of the start, and close the pipe. Later reports are discarded."""
     with suppress(BrokenPipeError):  # The user has exited.
@@ -107,7 +117,8 @@ def _explain(error: Exception, root: str) -> str:
     if isinstance(error, DataDamaged):
         restore = command("TQ_NODE__DATA_DIR={} tq restore {} --config {}", root, root, os.devnull)
         return (
-            f"{message}.\nCopying a queue while it is in use can cause this. For an embedded queue, stop the "
+            f"{message}.\nIf you copied a backup over this queue, move the directory away, and copy the backup into an "
+            "empty one. Copying a queue while it is in use can also cause this error. In that case, stop the "
             f"application, and write the restore command as `{restore}`."
         )
     if isinstance(error, (OSError, StorageFailed)):

@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import attrs
 import typer
 
 from tq.cli import times
@@ -30,6 +31,7 @@ from tq.cli.console import echo_line, print_message
 from tq.cli.options import app_path, filters
 from tq.cli.output import render
 from tq.errors import NotFound
+from tq.protocol.addresses import is_embedded
 from tq.util.quantities import pluralize
 
 if TYPE_CHECKING:
@@ -104,6 +106,8 @@ def replay(
 
     with redirect_stdout(sys.stderr):  # The app is imported first, because it may set TQ_BROKERS.
         loaded = load_or_explain(app_path.resolve_app_path(module))
+    if common.brokers is None and is_embedded(address := getattr(loaded.app, "brokers", None)):
+        common = attrs.evolve(common, brokers=address)
     with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
         task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
         histories = _fetch_histories(client, task_ids, export, may_be_purged=not ids)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from contextlib import suppress
 from importlib.util import find_spec
+from typing import Final
 
 from tq import portability
 from tq.errors import ConfigError
 from tq.protocol.addresses import EMBEDDED
 from tq.system import LOCK_NAME, RealDisk
 from tq.system.queue_directory import IDENTITY, USERS_LOCK, QueueDirectory
+
+log: Final = logging.getLogger("tq.embedded")
 
 
 def address_of(path: str | os.PathLike[str]) -> str:
@@ -34,7 +38,7 @@ def check_installation() -> None:
         raise ConfigError("embedded mode does not run in a frozen program, because it starts a Python interpreter.")
 
 
-def create_queue(address: str) -> None:
+def create_queue(address: str, *, is_quiet: bool = False) -> None:
     """Create the queue unless it exists. A stopped broker's data directory is adopted. Raises ``ConfigError``."""
     check_installation()
     directory = directory_of(address)
@@ -49,9 +53,11 @@ def create_queue(address: str) -> None:
                 f"cannot create a queue in {directory.root}: it contains other files, such as {min(foreign)}. Give "
                 f"the queue its own directory, such as {directory.path('queue')}."
             )
-        os.close(os.open(directory.path(USERS_LOCK), os.O_RDWR | os.O_CREAT, 0o600))
-        with suppress(PermissionError):  # A mounted volume can belong to root. Each file is private too.
-            os.chmod(directory.root, 0o700)
+        with suppress(FileExistsError):  # Only one of several starting processes reports the creation.
+            os.close(os.open(directory.path(USERS_LOCK), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+            if not is_quiet and IDENTITY not in names:
+                log.warning("tq: created an empty queue in %s. Keep this directory across deploys.", directory.root)
+        directory.make_private()
     except OSError as error:
         raise ConfigError(
             f"cannot create a queue in {directory.root}: {error.strerror}. Choose a directory that this user can "
@@ -63,6 +69,8 @@ def check_queue(address: str) -> None:
     """Raise ``ConfigError`` unless the queue exists, and this process could start its broker."""
     check_installation()
     directory = directory_of(address)
+    if os.path.exists(directory.path(IDENTITY)):  # `tq restore` creates no lock files.
+        create_queue(address)
     try:
         _check_owner(directory, USERS_LOCK)
     except OSError as error:

@@ -117,6 +117,23 @@ def test_other_users_cannot_reach_the_queue(sandbox, tmp_path):
         assert tq_within("dev", brokers=address).returncode
 
 
+def test_copy_without_file_modes_becomes_private(tmp_path):
+    id, key = submit(tmp_path), tmp_path / "admin.key"
+    exposed = key.read_text()
+    run_shell("chmod -R a+rX .", tmp_path)
+    assert finish(tmp_path, id) == 1
+    assert not (tmp_path.stat().st_mode | key.stat().st_mode) & 0o077
+    assert key.read_text() != exposed
+
+
+@pytest.mark.release
+def test_replay_uses_the_queue_of_the_app(tmp_path):
+    source = "import tq\napp = tq.App(edition=2027)\napp.task(name='one')(lambda: 1)\napp.embedded('queue').start()"
+    (tmp_path / "jobs.py").write_text(f"{source}\nimport os\nos.environ['TQ_BROKERS'] = 'embedded:{tmp_path}/absent'")
+    submit(tmp_path / "queue")
+    run_shell("tq replay jobs", tmp_path)
+
+
 def test_outbox_rows_follow_a_moved_queue_but_not_a_copy(tmp_path):
     url, first, second = f"sqlite:///{tmp_path}/shop.db", tmp_path / "first", tmp_path / "second"
 
@@ -154,6 +171,7 @@ def test_torn_copy_is_rejected_with_a_remedy_that_works(tmp_path):
 def test_backup_commands_of_the_guide_work(tmp_path):
     id = submit(tmp_path / "queue")
     run_shell(dict(blocks(GUIDE))["sh"], tmp_path)
+    assert id in tq_within("status", id, brokers=f"embedded:{tmp_path}/restored").stdout
     assert finish(tmp_path / "restored", id) == 1
     (tmp_path / "queue" / "store" / "data.mdb").write_bytes(b"x" * 20_000)
     with pytest.raises(ConfigError, match="tq restore"):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
+from pathlib import Path
 
 import httpx2
 import psutil
@@ -20,7 +23,7 @@ from tq.worker.lifecycle.sweeper import is_running
 
 DJANGO_SETTINGS = """
 import os
-BASE_DIR, SECRET_KEY, ALLOWED_HOSTS = os.getcwd(), "x", ["*"]
+SECRET_KEY, ALLOWED_HOSTS = "x", ["*"]
 INSTALLED_APPS, ROOT_URLCONF, WSGI_APPLICATION = ["tq.contrib.django"], "urls", "wsgi.application"
 """
 DJANGO_URLS = """
@@ -55,7 +58,7 @@ def test_task_survives_a_reload_or_a_stop_of_every_process(sandbox, name):
         (folder / file).write_text(preambles.get(file, "") + text)
     shutil.copy(held_tasks.__file__, folder / "tasks.py")
     argv = [sys.executable, "-m", *SERVERS[name].replace("PORT", port).split()]
-    server = sandbox.process("server", argv, environ={"DJANGO_SETTINGS_MODULE": "settings"})
+    server = sandbox.process("server", argv, environ={"DJANGO_SETTINGS_MODULE": "settings", "DATA_DIR": str(folder)})
     server.start()
 
     def submit() -> bool:
@@ -87,6 +90,26 @@ def test_task_survives_a_reload_or_a_stop_of_every_process(sandbox, name):
     assert (task.state, task.crashes, len(holders())) == ("completed", 0, 1 + is_reloaded)
     assert (folder / "a.began").read_text().split() == holders()[:1]
     assert str(server.pid) not in holders()
+
+
+@pytest.mark.release
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching the user needs root")
+def test_preloading_master_leaves_the_queue_to_the_user_of_its_workers(sandbox):
+    with tempfile.TemporaryDirectory() as name:  # Other users cannot enter pytest's directories.
+        folder, port = Path(name), str(find_free_ports(1)[0])
+        folder.chmod(0o777)
+        for file, text in GUIDE_FILES.items():
+            (folder / file).write_text(text)
+        arguments = f"{GUNICORN} --preload --user nobody web:web".replace("PORT", port).split()
+        server = sandbox.process(
+            "server", [sys.executable, "-m", *arguments, "--chdir", name], environ={"DATA_DIR": name}
+        )
+        server.start()
+        eventually("the workers start", lambda: len(list(folder.glob("queue/workers/*"))) == 2, server, WAIT_S)
+        server.stop()
+        until(lambda: not find_brokers(folder / "queue"))
+        assert (folder / "queue").owner() == "nobody"
+        assert len([line for line in server.tail().splitlines() if name in line and "tmpfs" not in line]) == 1
 
 
 def test_script_is_quiet_and_leaves_no_process(tmp_path):

@@ -246,3 +246,12 @@ def test_an_option_outside_options_is_reported(key, ids) -> None:
     entry = TASKS["default"] | {key: 2027}
     with override_settings(TASKS=TASKS | {"misplaced": entry}):
         assert [message.id for message in TqBackend("misplaced", entry).check()] == ids
+
+
+@pytest.mark.parametrize("is_in_settings", [True, False])
+def test_checks_do_not_open_an_embedded_queue(tmp_path, monkeypatch, is_in_settings):
+    address = f"embedded:{tmp_path}/queue"
+    if not is_in_settings:
+        monkeypatch.setenv("TQ_BROKERS", address)
+    backend = TqBackend(tmp_path.name, {"OPTIONS": {"brokers": address} if is_in_settings else {}})
+    assert list(backend.check()) == list(tmp_path.iterdir()) == []
