@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Annotated
 
 import anyio
@@ -212,7 +216,7 @@ def test_readings_of_concurrent_handlers_do_not_affect_the_retry(runtime: str, f
     @app.durable_task(name="job", retry=Retry(max_attempts=4))
     async def job() -> None:
         if runtime == "gather":
-            for error in filter(None, await asyncio.gather(branch(1), branch(2), return_exceptions=True)):
+            for error in filter(None, await asyncio.gather(branch(1), branch(0), return_exceptions=True)):
                 raise error
         else:
             async with anyio.create_task_group() as branches:
@@ -221,7 +225,7 @@ def test_readings_of_concurrent_handlers_do_not_affect_the_retry(runtime: str, f
 
     if failures == 2:
         finish(app)
-        assert sorted(calls) == [1, 1, 1, 2]
+        assert (calls.count(1), len(calls)) == (3, 4)
     else:
         with pytest.raises(TaskFailed):
             finish(app)
@@ -251,6 +255,99 @@ def test_reading_in_a_handler_is_kept_once_a_step_follows(is_step: bool) -> None
 
     finish(app)
     assert reports == [START, START]
+
+
+@pytest.mark.parametrize("reader", ["main", "branch"])
+@pytest.mark.parametrize("use", ["step", "running step", "submission", "child"])
+@pytest.mark.parametrize("suspends", [False, True])
+def test_time_that_another_branch_has_used_survives_retries(reader: str, use: str, suspends: bool) -> None:
+    app, read, used, ends = App(edition=2027), set(), [], []
+
+    @step(name="charge")
+    async def charge() -> None:
+        await asyncio.sleep(1)
+        raise ConnectionError
+
+    async def refund(at: datetime) -> None:
+        used.append(at)
+
+    child = app.task(name="refund")(refund)
+    uses = {"step": step(refund, name="refund"), "submission": child.asubmit, "child": child.task}
+
+    @app.durable_task(name="job")
+    async def job() -> None:
+        times = asyncio.Queue()
+
+        async def produce() -> None:
+            try:
+                await charge()
+            except ConnectionError:
+                read.add(at := await anow())
+                times.put_nowait(at)
+
+        async def consume() -> None:
+            await uses.get(use, refund)(await times.get())
+
+        consumer = step(consume, name="consume") if use == "running step" else consume
+        main, other = (produce, consumer) if reader == "main" else (consumer, produce)
+        branch = asyncio.create_task(other())
+        await main()
+        await branch
+        if suspends:
+            await sleep(60)
+        ends.append(None)
+        if len(ends) < 3:
+            raise TimeoutError
+
+    finish(app)
+    assert [*read] == used == used[:1]
+
+
+def test_reading_after_a_handler_makes_the_error_final() -> None:
+    app, calls, read = App(edition=2027), [], []
+
+    @step(name="charge")
+    def charge() -> None:
+        calls.append(None)
+        raise ConnectionError
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        with suppress(ConnectionError):
+            charge()
+        read.append(now())
+        if len(read) == 1:
+            raise TimeoutError
+
+    finish(app)
+    assert (len(calls), read) == (1, [START, START])
+
+
+@pytest.mark.parametrize("reads_in_thread", [False, True])
+def test_time_that_another_thread_has_used_survives_a_retry(reads_in_thread: bool) -> None:
+    app, used, ends = App(edition=2027), [], []
+
+    def produce() -> datetime:
+        try:
+            step(lambda: 1 / 0, name="charge")()
+        except ZeroDivisionError:
+            return now()
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        refund = step(lambda at: used.append(at), name="refund")
+        with ThreadPoolExecutor(1) as pool:
+            in_thread = partial(pool.submit, copy_context().run)
+            if reads_in_thread:
+                refund(str(in_thread(produce).result()))
+            else:
+                in_thread(refund, str(produce())).result()
+        ends.append(None)
+        if len(ends) == 1:
+            raise TimeoutError
+
+    finish(app)
+    assert len(used) == 1
 
 
 class Customer(BaseModel):
