@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import make_dataclass
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import Field, HttpUrl, SecretStr, create_model
+from pydantic import Field, HttpUrl, PlainSerializer, SecretStr, create_model
 
 from tq import App, JsonCodec, current, sleep, step
 from tq.app.durable import stored_defaults
 from tq.model import step_record
 from tq.model.exported_history import ExportedHistory
-from tq.testing import memory_broker
+from tq.testing import inline, memory_broker
 from tq.util.warn_once import OnceLogger
 from tq.worker.durable.dry_run import read_only, replay_history
 from tq.worker.handlers import LoadedApp
@@ -36,6 +38,21 @@ CHANGES: dict[str, tuple[Any, Any, str | None]] = {
     "removed": (PRICE, None, None),
     "without JSON": ((Any, object()), (Any, object()), None),
     "secret": ((SecretStr, SecretStr("old")), (SecretStr, SecretStr("new")), None),
+}
+
+
+Box = make_dataclass("Box", [("pages", Iterable[int])])
+Book = create_model("Book", pages=(Any, ...))
+Stack = create_model("Stack", pages=(Annotated[list[int], PlainSerializer(lambda pages: [pages.pop()])], ...))
+# Each row has a type, a function that builds a default from an iterator, and one that finds its items.
+CONSUMABLE: dict[str, tuple[Any, Any, Any]] = {
+    "iterator": (Iterable[int], iter, iter),
+    "generator": (Any, lambda pages: (page for page in pages), iter),
+    "in a tuple": (tuple[Iterable[int]], lambda pages: (pages,), lambda value: value[0]),
+    "in a dict": (dict[str, Iterable[int]], lambda pages: {"a": pages}, lambda value: value["a"]),
+    "in a dataclass": (Box, Box, lambda value: value.pages),
+    "in a model": (Book, lambda pages: Book(pages=pages), lambda value: value.pages),
+    "serializer": (Stack, lambda pages: Stack(pages=pages), lambda value: value.pages),
 }
 
 
@@ -149,3 +166,21 @@ def test_changed_default_of_a_parameter_is_reported(caplog, arguments: tuple[int
         broker.run(new)
         handle.result()
     assert sum("1200" in line and "cents" in line for line in caplog.messages) == count
+
+
+@pytest.mark.parametrize(
+    ("case", "is_field"),
+    [*((case, False) for case in CONSUMABLE), *((case, True) for case in ("iterator", "generator", "in a tuple"))],
+)
+def test_check_leaves_a_default_unchanged(case: str, is_field: bool) -> None:
+    app, (hint, make, find) = App(edition=2027), CONSUMABLE[case]
+    default = make(iter([1, 2, 3]))
+    model = create_model("Job", pages=(hint, default if is_field else None))
+
+    def crawl(job, pages=None if is_field else default) -> list[int]:
+        return list(find(pages or job.pages))
+
+    crawl.__annotations__["job"] = model
+    task = app.durable_task(name="crawl")(crawl)
+    with inline(app):
+        assert task.submit(model()).result() == [1, 2, 3]
