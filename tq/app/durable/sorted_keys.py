@@ -57,8 +57,10 @@ def compute_sorted(compute: Callable[[], T], hash_of: Callable[[T], object]) -> 
         with ordering_sets(order), unrecorded_clock():
             return compute()
 
-    result = compute_in(SetOrder.SORTED)
-    is_random = not IS_SEED_FIXED and hash_of(compute_in(SetOrder.SEEDED_REVERSED)) != hash_of(result)
+    with ordering_sets(SetOrder.SORTED) as ordering, unrecorded_clock():
+        result = compute()
+    may_be_random = ordering.has_seeded_sets and not IS_SEED_FIXED
+    is_random = may_be_random and hash_of(compute_in(SetOrder.SEEDED_REVERSED)) != hash_of(result)
     return result, is_random or hash_of(compute_in(SetOrder.REVERSED)) == hash_of(result)
 
 

@@ -48,6 +48,7 @@ class Ordering:
 
     order: SetOrder
     has_sets: bool = False
+    has_seeded_sets: bool = False  # This stays False with `SetOrder.UNCHANGED`.
     _token: Token[Ordering | None] = attrs.field(init=False)
 
     def __enter__(self) -> Ordering:  # Every step call gets here, and `contextmanager` is several times slower.
@@ -82,8 +83,12 @@ def reorder_json(model: Any, data: Any, dump: Callable[[Any], Any]) -> Any:
     if ordering is None or not _has_set(model):
         return data
     ordering.has_sets = True
+    if ordering.order is SetOrder.UNCHANGED:
+        return data
     try:
-        return data if ordering.order is SetOrder.UNCHANGED else dump(order_sets(model, ordering.order))
+        # A serializer may depend on a set's class. Unlike `==`, `repr` finds NaN equal to itself.
+        is_copy_faithful = repr(dump(order_sets(model, SetOrder.UNCHANGED))) == repr(data)
+        return dump(order_sets(model, ordering.order)) if is_copy_faithful else data
     except Exception:  # noqa: BLE001  # A user's class or serializer may reject the copy, although the model is valid.
         return data
 
@@ -93,10 +98,8 @@ def order_sets(value: Any, order: SetOrder) -> Any:
     if value.__class__ in LEAVES:
         return value
     if _is_set(value):
-        direction = order.value[0 if any(map(_is_seeded, value)) else 1]
         ordered = _OrderedSet(value) if isinstance(value, set) else _OrderedFrozenSet(value)
-        items = sorted(value, key=_sort_key)[::direction] if direction else value
-        ordered.ordered_items = [order_sets(item, order) for item in items]
+        ordered.ordered_items = _order_items(value, order)
         return ordered
     value = replace_children(value, lambda child: order_sets(child, order))
     if LAYOUTS[value.__class__].is_model and value.model_extra:
@@ -104,9 +107,16 @@ def order_sets(value: Any, order: SetOrder) -> Any:
     return value
 
 
-def sort_random_sets(value: Any) -> Any:
-    """Like ``order_sets``, but sort only the sets whose order no other process would repeat."""
-    return value if IS_SEED_FIXED or not _has_set(value) else order_sets(value, SetOrder.SEEDED_SORTED)
+def _order_items(items: Any, order: SetOrder) -> list[Any]:
+    classes = set(map(type, items))
+    is_uniform = len(classes) == 1 and _is_leaf(*classes)  # Such items need not be examined individually.
+    if order is not SetOrder.UNCHANGED:
+        is_seeded = _is_seeded(next(iter(items))) if is_uniform else any(map(_is_seeded, items))
+        if is_seeded and (ordering := _ORDERING.get()) is not None:
+            ordering.has_seeded_sets = True
+        if direction := order.value[0 if is_seeded else 1]:
+            items = sorted(items, key=str if is_uniform else _sort_key)[::direction]
+    return list(items) if is_uniform else [order_sets(item, order) for item in items]
 
 
 class _Ordered:
@@ -115,6 +125,10 @@ class _Ordered:
     def __iter__(self) -> Iterator[Any]:
         return iter(self.ordered_items)
 
+    def __repr__(self) -> str:
+        items = "{" + ", ".join(map(repr, self)) + "}" if self.ordered_items else ""
+        return f"frozenset({items})" if isinstance(self, frozenset) else items or "set()"
+
 
 class _OrderedSet(_Ordered, set[Any]):
     pass
@@ -122,6 +136,10 @@ class _OrderedSet(_Ordered, set[Any]):
 
 class _OrderedFrozenSet(_Ordered, frozenset[Any]):
     pass
+
+
+def _is_leaf(cls: type) -> bool:
+    return not LAYOUTS[cls].fields and cls in LEAVES  # The lookup adds a new class to `LEAVES`.
 
 
 def _is_set(value: Any) -> bool:
@@ -148,6 +166,8 @@ def _has_set(root: Any) -> bool:
 
 def _sort_key(item: Any) -> tuple[str, list[Any], str]:
     """Return a key that orders items of any types in the same way in every process."""
+    if item.__class__ in LEAVES:
+        return str(item), [], type(item).__name__
     parts = [] if isinstance(item, enum.Enum) else [_sort_key(child) for child in children_of(item)]
     return "" if parts else str(item), sorted(parts) if _is_set(item) else parts, type(item).__name__
 
@@ -156,6 +176,8 @@ def _is_seeded(item: Any) -> bool:
     """Return True only if an item's hash depends on the hash seed."""
     if type(item).__hash__ in _SEEDED_HASHES:
         return True
+    if item.__class__ in LEAVES:
+        return False
     try:  # A class may hash only some of its fields.
         return hash(item) != hash(replace_children(item, lambda child: "\0" if _is_seeded(child) else child))
     except Exception:  # noqa: BLE001  # A user's `__hash__` may need the replaced field.

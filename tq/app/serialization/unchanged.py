@@ -53,6 +53,10 @@ def is_unchanged(original: Any, restored: Any) -> bool:
         )
     if cls is list or cls is tuple:
         return len(original) == len(restored) and all(map(is_unchanged, original, restored))
+    if cls is set or cls is frozenset:
+        classes = {*map(type, original), *map(type, restored)}
+        if len(classes) == 1 and classes <= _SAME_IF_EQUAL:  # With two classes, 1 could have become True.
+            return bool(original == restored)
     if cls in _SAME_IF_EQUAL:
         return bool(original == restored)
     if cls is float and original:  # `==` cannot tell 0.0 from -0.0.

@@ -17,7 +17,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import BinaryContent, RunContext, UnexpectedModelBehavior
 
 from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
-from tq.app.serialization.set_order import sort_random_sets
+from tq.app.serialization.set_order import reorder_json, sorting_random_sets
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY, STARTED_OPERATIONS
 from tq.worker.durable.rejected_result import reject_result
@@ -66,8 +66,15 @@ def describe(value: object) -> Any:
     Fields that differ on each replay, such as timestamps, are removed. An object that Pydantic cannot serialize is
     represented by its class name.
     """
-    value = sort_random_sets(value)
-    return strip_volatile_fields(_ANY.dump_python(value, mode="json", fallback=lambda item: type(item).__qualname__))
+    return strip_volatile_fields(_to_json(value, fallback=lambda item: type(item).__qualname__))
+
+
+def _to_json(value: object, **options: Any) -> Any:
+    def dump(each: object) -> Any:
+        return _ANY.dump_python(each, mode="json", **options)
+
+    with sorting_random_sets():
+        return reorder_json(value, dump(value), dump)
 
 
 def strip_volatile_fields(value: Any) -> Any:
@@ -204,9 +211,7 @@ class Runs:
         combines that hash with the agent's name.
         """
         if self._key is not None:
-            value = _ANY.dump_python(
-                sort_random_sets(self._key(ctx) if callable(self._key) else self._key), mode="json"
-            )
+            value = _to_json(self._key(ctx) if callable(self._key) else self._key)
         elif ctx.prompt is None or isinstance(ctx.prompt, str):
             value = ctx.prompt
         else:

@@ -1,11 +1,12 @@
 """Equal models are the same value wherever tq compares or hashes values, in whichever order their sets iterate."""
 
 import itertools
+import pickle
 import zlib
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, PlainSerializer, PlainValidator, create_model
 
 from tests.support.set_values import NUMBERS, build_values
 from tq import App, Conflict, JsonCodec, Retry, current, group, sleep, step
@@ -69,6 +70,39 @@ def test_sorting_preserves_each_value():
         with ordering_sets(SetOrder.SORTED):
             content_type, data = JsonCodec().encode(value, hint)
         assert JsonCodec().decode(data, content_type, hint) == value
+
+
+class Labels(set):
+    pass
+
+
+@pytest.mark.parametrize("cls", [set, frozenset, Labels])
+@pytest.mark.parametrize(
+    "serialize",
+    [str, lambda tags: f"{[tags]}", lambda tags: type(tags).__name__, lambda tags: pickle.dumps(tags).hex()],
+    ids=["str", "nested repr", "class", "pickle"],
+)
+def test_sorting_changes_only_the_order_of_a_serializers_data(cls, serialize):
+    hint = Annotated[Any, PlainValidator(lambda _: cls(WORDS)), PlainSerializer(lambda tags: serialize(tags))]
+    model = create_model("Post", tags=(hint, ...))
+    post = model(tags=None)
+    with ordering_sets(SetOrder.SORTED):
+        _content_type, data = JsonCodec().encode(post, model)
+    assert sorted(data) == sorted(post.model_dump_json().encode())
+
+
+@pytest.mark.parametrize(
+    ("items", "text"),
+    [
+        (set(), "set()"),
+        (frozenset(), "frozenset()"),
+        ({9, 10, -1}, "{-1, 10, 9}"),
+        (frozenset("ba"), "frozenset({'a', 'b'})"),
+        ({"1", 1, None, (2,)}, "{(2,), 1, '1', None}"),
+    ],
+)
+def test_order_on_which_step_keys_depend(items, text):
+    assert str(set_order.order_sets(items, SetOrder.SORTED)) == text
 
 
 def test_order_of_a_list_matters():

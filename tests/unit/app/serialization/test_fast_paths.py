@@ -3,6 +3,8 @@
 import itertools
 import json
 
+import pytest
+
 from tests.unit.app.serialization.random_values import random_case
 from tq import InvalidRequest, JsonCodec
 from tq.app.serialization import converters, layouts, model_defaults, pydantic_models, typed_json, unchanged
@@ -41,3 +43,9 @@ def test_fast_paths_change_no_outcome(monkeypatch):
     monkeypatch.setattr(typed_json.PlainFirstConverter, "to_json", lambda self, value: self._verified.to_json(value))
     assert fast == encode_all(cases)
     assert 0.3 < sum(isinstance(outcome, bytes) for outcome in fast) / len(fast) < 0.8
+
+
+@pytest.mark.parametrize("restored", [{0, 1}, {0, 2}, {0, True}, {False, True}, {0.0, 1.0}, frozenset({0, 1}), set()])
+def test_sets_are_compared_exactly(restored) -> None:
+    for original in ({0, 1}, {False, 1}):
+        assert unchanged.find_change(original, restored) == unchanged.find_difference(original, restored)
