@@ -40,6 +40,7 @@ from tq.portability.processes import (
     list_thread_children,
     process_clock_s,
     process_start_s,
+    raise_oom_score,
     read_proc_fields,
     usable_cpu_count,
 )
@@ -101,6 +102,7 @@ __all__ = [
     "private_socket_address",
     "process_clock_s",
     "process_start_s",
+    "raise_oom_score",
     "raise_open_file_limit",
     "read_proc_fields",
     "reload_time_zone",

@@ -56,6 +56,12 @@ def kill_when_parent_dies() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
+def raise_oom_score(pid: int) -> None:
+    """Make Linux's OOM killer choose this process first. It has no effect elsewhere, or if the process has exited."""
+    with suppress(OSError), open(f"/proc/{pid}/oom_score_adj", "wb", buffering=0) as file:
+        file.write(b"1000")
+
+
 def leave_terminal() -> None:
     """Detach this process and its future subprocesses from their controlling terminal, if they have one.
 

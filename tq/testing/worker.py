@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import ChainMap, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -25,7 +25,6 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.statemachine.apply import StateMachine
 from tq.testing.asyncio_loop import AsyncioLoop
 from tq.testing.connection import ReconnectingConnection
-from tq.testing.embedded_resources import inject_at_each_call, select_arguments
 from tq.testing.history import HistoryRecorder
 from tq.testing.loop_handoff import HandoffLoop, LoopResources
 from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
@@ -124,9 +123,6 @@ class Worker:
         self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
         app_handlers, middleware, resource_factories = unpack_app(app)
         warn_about_outer_decorators()
-        # `App.embedded` can still supply resources, but not to a child process.
-        self._resources: ChainMap[str, Any] = ChainMap(getattr(app, "_embedded_resources", {}))
-        self._requesters = {each.type: each for each in app_handlers if each.resources and each.executor != "process"}
         handlers = self._prepare_handlers(app_handlers, middleware, resource_factories, app)
         self._types = handlers.types
         self._queues = list(queues)
@@ -452,21 +448,13 @@ class Worker:
         A simulation starts no child processes, so handlers with the ``process`` executor are treated as thread
         handlers. Asynchronous resources are created on the event loop whose tasks use them.
         """
-        in_process, planned = Handlers(), Handlers()
+        in_process = Handlers()
         for handler in handlers:
-            if handler.type in self._requesters:
-                in_process.add(inject_at_each_call(handler, self._resources))
-                registered = {parameter: name for parameter, name in handler.resources.items() if name in factories}
-                planned.add(attrs.evolve(handler, resources=registered))
-            else:
-                local = attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler
-                in_process.add(local)
-                planned.add(local)
+            in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
         validate_middleware(middleware, in_process)
         # The plan divides the resources into synchronous ones (`process`) and those for each event loop.
-        resource_plan = plan_resources(planned, factories, app)
+        resource_plan = plan_resources(in_process, factories, app)
         resources = create_resources(resource_plan.process, factories, self._stack)
-        self._resources.maps.append(resources)
         # The executor "async" runs on trio.
         for executor, names in (("async", resource_plan.trio), ("asyncio", resource_plan.asyncio)):
             if names:
@@ -475,11 +463,6 @@ class Worker:
                 self._loop_resources.append((loop, loop_resources))
                 resources |= loop_resources.values
         return prepare_handlers(in_process, middleware, resources, child=False)
-
-    def _check_resources(self) -> None:
-        """Raise ``ConfigError`` if a task requests a resource that the test has never supplied."""
-        for handler in self._requesters.values():
-            select_arguments(handler, self._resources)
 
     def _get_loop(self, executor: str) -> HandoffLoop:
         """Return the simulation's trio or asyncio event loop for the handlers of ``executor``, creating it on first

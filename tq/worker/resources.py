@@ -79,6 +79,8 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory], app: ob
                 registered = ", ".join(sorted(by_name)) or "none"
                 raise ConfigError(
                     f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {registered}."
+                    f" Register a factory with `@app.resource({name!r})`. Test brokers and `tq worker` need one even "
+                    "if you pass the object to `app.embedded()`."
                 )
             by_name[name].append(handler)
     # A resource that no handler requests uses the app's event loop, that of its `async def` handlers, or else trio.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-from contextlib import nullcontext
 
 import pytest
 
@@ -84,24 +83,19 @@ def test_nothing_starts_under_a_test_broker(tmp_path):
     assert not os.listdir(tmp_path)
 
 
-@pytest.mark.parametrize("has_factory", [False, True])
 @pytest.mark.parametrize("method", ["start", "__enter__"])
-def test_resources_reach_only_the_current_test_broker(tmp_path, method, has_factory):
-    app = App(edition=2027, resources={"model": lambda: "factory"} if has_factory else {})
+def test_test_broker_keeps_its_fake_resource_and_reports_that(tmp_path, method, caplog):
+    name = f"payments-{method}"
+    app = App(edition=2027, resources={name: lambda: "fake"})
 
     @app.task
-    def threaded(model: str = resource()) -> str:
-        return model
-
-    @app.task
-    async def coroutine(model: str = resource()) -> str:
-        return model
+    def charge(payments: str = resource(name)) -> str:
+        return payments
 
     with inline(app):
-        getattr(app.embedded(tmp_path, resources={"model": "shared"}), method)()
-        assert threaded.submit().result() == coroutine.submit().result() == "shared"
-    with nullcontext() if has_factory else pytest.raises(ConfigError, match="model"), inline(app):
-        assert threaded.submit().result() == "factory"
+        getattr(app.embedded(tmp_path, resources={name: "real"}), method)()
+        assert charge.submit().result() == "fake"
+    assert name in caplog.text
 
 
 @pytest.mark.parametrize("timeout", [None, 5])

@@ -16,8 +16,10 @@ from tq.protocol.addresses import is_embedded
 from tq.runtime.exit_hooks import call_before_exit
 from tq.util.app_loading import LOADING_MODULE
 from tq.util.event_loop import current_loop_library
+from tq.util.warn_once import OnceLogger
 from tq.worker.context import is_worker
 
+_log: Final = OnceLogger("tq.embedded")
 _runs: Final[dict[object, EmbeddedRun]] = {}  # By app.
 portability.call_in_forked_child(_runs.clear)  # Threads do not survive a fork.
 
@@ -48,7 +50,7 @@ class Embedded:
         """
         app = self._app
         if app.has_client_override:
-            app._embedded_resources.update(self._options.resources)
+            self._warn_about_unused_resources()
             return self
         if (run := _runs.get(app)) is not None:
             if run.options._replace(resources={}) != self._options._replace(resources={}):
@@ -118,13 +120,23 @@ class Embedded:
                 '`if __name__ == "__main__":`.'
             )
         if self._app.has_client_override:
-            self._app._embedded_resources.update(self._options.resources)
+            self._warn_about_unused_resources()
             return None
         run = EmbeddedRun(self._app, self._options)
         if _runs.setdefault(self._app, run) is not run:
             raise InvalidState("the app is already embedded in this process. Remove the inner `app.embedded()` block.")
         self._run = run
         return run
+
+    def _warn_about_unused_resources(self) -> None:
+        """Report that a test broker keeps its factories, which a test may have replaced with fakes."""
+        for name in self._options.resources:
+            _log.warn(
+                name,
+                "tq: under a test broker, tasks get the resource %r from its factory instead of from "
+                "`app.embedded(resources=...)`. Let the factory return the object that the test needs.",
+                name,
+            )
 
     def _take_run(self) -> EmbeddedRun | None:
         """Return the run that this object must end. A forked process has none."""
