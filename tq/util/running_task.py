@@ -11,6 +11,14 @@ CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("tq_current")
 """``tq.worker.context.CURRENT``, for the modules below ``Context``."""
 CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
 """A function that computes the ID of the running step. It is lazy because few steps need their ID."""
+REPLAYED_STEP_LOG: Final[ContextVar[object]] = ContextVar("tq_replayed_step_log", default=None)
+"""The step log of the durable task whose function is running. Worker middleware runs outside that function."""
+
+
+def is_in_durable_function() -> bool:
+    """Return whether the caller runs in a durable task's function, outside a step, so that replays repeat it."""
+    step_log = getattr(CURRENT_CONTEXT.get(None), "step_log", None)
+    return step_log is not None and REPLAYED_STEP_LOG.get() is step_log and CURRENT_STEP.get() is None
 
 
 @contextmanager

@@ -253,3 +253,48 @@ def test_inline_advances_past_the_delay_of_a_workflows_retry():
         broker.client.resume("default")
         broker.client.retry_workflow(handle.id, delay=30)
         assert handle.status().state == "completed"
+
+
+@each_change_by_key
+@pytest.mark.parametrize("caller", ["function", "step", "plain task"])
+def test_replay_cannot_change_the_next_holder_of_a_key(broker, change, caller):
+    plans = App()
+    call = {
+        "function": change,
+        "step": tq.step(name="change")(change),
+        "plain task": lambda: child.submit().result(),
+    }[caller]
+    child = plans.task(name="change")(change)
+
+    @plans.durable_task(name="plan")
+    def plan() -> bool:
+        try:
+            call()
+        except InvalidRequest:
+            return False
+        tq.sleep(HOUR)
+        return True
+
+    broker.run(app)
+    broker.run(plans)
+    first = note.options(unique="k", delay=HOUR).submit("first")
+    handle = plan.submit()
+    broker.advance(60)
+    first.cancel()
+    note.options(unique="k", delay=2 * HOUR).submit("second")
+    broker.advance(3 * HOUR)
+    assert (runs, handle.result()) == (["second"], caller != "function")
+
+
+def test_durable_function_may_cancel_by_id_but_not_update(broker):
+    plans = App()
+
+    @plans.durable_task(name="plan")
+    def plan() -> str:
+        handle = note.options(delay=HOUR).submit()
+        with pytest.raises(InvalidRequest):
+            handle.update(delay=0)
+        return app.client.cancel(handle.id)
+
+    broker.run(plans)
+    assert plan.submit().result() == "cancelled"
