@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass
 from http import HTTPStatus
 from typing import Annotated, Any
 
@@ -184,3 +184,31 @@ def test_check_leaves_a_default_unchanged(case: str, is_field: bool) -> None:
     task = app.durable_task(name="crawl")(crawl)
     with inline(app):
         assert task.submit(model()).result() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("case", ["service", "method", "in a list"])
+def test_check_creates_no_second_service(case: str) -> None:
+    app, created = App(edition=2027), []
+
+    @dataclass
+    class Mailer:
+        host: str
+
+        def __new__(cls, *_args, **_kwargs):
+            created.append(None)
+            return super().__new__(cls)
+
+        def send(self) -> None: ...
+
+    mailer = Mailer("mail.example")
+    default = {"service": mailer, "method": mailer.send, "in a list": [mailer]}[case]
+    task = app.durable_task(name="notify")(lambda service=default: None)
+    with inline(app):
+        task.submit().result()
+    assert len(created) == 1
+
+
+def test_large_default_in_an_argument_is_not_described(caplog) -> None:
+    field = (list[int], [0] * stored_defaults.ARGUMENT_PARTS_MAX)
+    _notes, history, _result = deploy(caplog, field, field, "argument")
+    assert not any(step_record.decode(row).argument_defaults for _time_ms, row in history.rows)
