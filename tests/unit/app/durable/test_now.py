@@ -303,6 +303,35 @@ def test_time_that_another_branch_has_used_survives_retries(reader: str, use: st
     assert [*read] == used == used[:1]
 
 
+@pytest.mark.parametrize("ending", [TimeoutError, partial(Snooze, 60)], ids=["failure", "snooze"])
+@pytest.mark.parametrize("sets_value", [False, True])
+def test_reading_in_a_handler_that_recovers_is_kept(ending, sets_value: bool) -> None:
+    app, calls, read = App(edition=2027), [], []
+    status = app.value("status", str)
+
+    @step(name="charge")
+    def charge() -> None:
+        calls.append(None)
+        raise ConnectionError
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        try:
+            charge()
+        except ConnectionError:
+            read.append(now())
+        if sets_value:
+            status.set("declined")
+        try:
+            if len(read) < 3:
+                raise ending()
+        finally:
+            now()
+
+    finish(app)
+    assert (len(calls), read) == (1, [START] * 3)
+
+
 def test_reading_after_a_handler_makes_the_error_final() -> None:
     app, calls, read = App(edition=2027), [], []
 
