@@ -332,6 +332,59 @@ def test_reading_in_a_handler_that_recovers_is_kept(ending, sets_value: bool) ->
     assert (len(calls), read) == (1, [START] * 3)
 
 
+@pytest.mark.parametrize("ending", [TimeoutError, Retry.after, Snooze])
+@pytest.mark.parametrize("has_cause", [False, True])
+@pytest.mark.parametrize("is_step", [False, True])
+def test_handler_that_raises_keeps_its_reading_unless_it_wraps_the_error(
+    ending, has_cause: bool, is_step: bool
+) -> None:
+    app, calls, read = App(edition=2027), [], []
+
+    def charge() -> None:
+        calls.append(None)
+        raise ConnectionError
+
+    @app.durable_task(name="job", retry=Retry(backoff_base=60))
+    def job() -> None:
+        try:
+            (step(charge, name="charge") if is_step else charge)()
+        except ConnectionError as error:
+            read.append(now())
+            if len(read) == 3:
+                return
+            if has_cause:
+                raise ending(60) from error
+            raise ending(60)  # noqa: B904
+
+    finish(app)
+    tries = 3 if has_cause and ending is not Snooze else 1
+    assert (len(calls), len(set(read))) == (tries if is_step else 3, tries)
+
+
+def test_step_whose_handler_recovered_is_not_retried_with_another_branch() -> None:
+    app, calls = App(edition=2027), []
+
+    @step(name="charge")
+    async def charge(seconds: int) -> None:
+        await asyncio.sleep(seconds)
+        calls.append(seconds)
+        if calls.count(seconds) == 1:
+            raise ConnectionError
+
+    async def recover() -> None:
+        try:
+            await charge(1)
+        except ConnectionError:
+            await anow()
+
+    @app.durable_task(name="job")
+    async def job() -> None:
+        await asyncio.gather(recover(), charge(2))
+
+    finish(app)
+    assert calls == [1, 2, 2]
+
+
 def test_reading_after_a_handler_makes_the_error_final() -> None:
     app, calls, read = App(edition=2027), [], []
 
