@@ -63,6 +63,21 @@ def constrain_signal(body: dict[str, Any]) -> None:
     body["start"]["unique"] = "key"
 
 
+def constrain_update(body: dict[str, Any]) -> None:
+    """Make an update change something, and give it at most one due time."""
+    if body.get("not_before") is not None:
+        body.pop("delay", None)
+    elif body.get("delay") is None and body.get("priority") is None:
+        body["delay"] = 0
+
+
+BODY_CONSTRAINTS = {
+    "send_signal": constrain_signal,
+    "update_task": constrain_update,
+    "update_unique_task": constrain_update,
+}
+
+
 @pytest.fixture(scope="module")
 def web(shared_sandbox: Sandbox, shared_broker: Broker) -> WebServer:
     return start_web_server(shared_sandbox, shared_broker)
@@ -100,10 +115,10 @@ def test_operation_conforms_to_the_openapi_document(
                 document.pop(CONSTRAINED_FIELDS.get(name), None)
                 constrain_limits(document.get("start") or document)
                 document.pop("wait", None)  # No task finishes, so waiting would only slow the test.
-        if name == "send_signal" and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
+        if name in BODY_CONSTRAINTS and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
             case.body = case.body if isinstance(case.body, dict) else {}
             case.media_type = "application/json"
-            constrain_signal(case.body)
+            BODY_CONSTRAINTS[name](case.body)
         if name == "set_limit" and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
             # A schema cannot express that exactly one value is required, or that a period has at most 366 days.
             body = case.body if isinstance(case.body, dict) else {}
