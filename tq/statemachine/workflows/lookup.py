@@ -77,5 +77,5 @@ def _unrecorded_error(id: bytes) -> InvalidState:
         "before the upgrade to tq 0.10.0 was complete, with `depends_on` or the low-level client, or in several outbox "
         "rows. Pass the ID of every step to `tq cancel` or `tq retry`, without `--workflow`. A group's ID covers its "
         "members, but cancelling the last step does not stop the earlier ones. To find those, follow `depends_on` in "
-        f"`tq status {id.hex()}`, or in the status of a group's member"
+        "`tq status ID`, or in the status of a group's member"
     )
