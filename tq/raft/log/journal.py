@@ -441,8 +441,10 @@ class Journal:
             self.end_sync(job, failure)
 
     def _trim_cache(self) -> None:
-        """Evict the oldest synced entries from memory until the cache is within its limit."""
-        while self._cache_bytes > self._cache_bytes_max and self._cache_first_index <= self.durable_index:
+        """Evict the oldest synced entries from memory until the cache is within its limits."""
+        while self._cache_first_index <= self.durable_index and (
+            self._cache_bytes > self._cache_bytes_max or len(self._cache) > limits.JOURNAL_TAIL_ENTRIES_MAX
+        ):
             entry = self._cache.pop(self._cache_first_index, None)
             if entry is not None:
                 self._cache_bytes -= len(entry[_PAYLOAD])

@@ -5,6 +5,7 @@ import errno
 import pytest
 
 from tests.unit.raft.rig import content, fill, open_test_journal, segment_paths
+from tq import limits
 from tq.errors import DataDamaged, InternalError, StorageFailed
 from tq.raft.log.journal import FIRST_BASE_INDEX, LOW_DISK_SEGMENT_BYTES, Journal
 from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES, scan_segment
@@ -189,6 +190,14 @@ def test_payloads_are_read_back_and_memory_is_bounded():
     assert journal.get_cached(2) is None
     assert journal.get_cached(61) is not None
     assert stored(journal) == expected(2, 61)
+
+
+def test_small_entries_are_evicted_by_their_number(monkeypatch):
+    monkeypatch.setattr(limits, "JOURNAL_TAIL_ENTRIES_MAX", 3)
+    journal = open_test_journal(SimDisk(), tail_bytes=1 << 20)
+    fill(journal, 10)
+    assert [index for index in range(2, 12) if journal.get_cached(index)] == [9, 10, 11]
+    assert stored(journal) == expected(2, 11)
 
 
 def test_unsynced_entries_stay_in_memory():
