@@ -9,7 +9,7 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 from tests.integration.cluster.telemetry.sentry_server import sentry_server
 from tq import Client, Retry
 
-WAIT_S = 60.0
+WAIT_S = 180.0  # Sentry imports every installed library that it supports, in the worker and again in its child.
 
 
 def test_each_failure_is_reported_once_with_its_task(sandbox: Sandbox, queue: str) -> None:
