@@ -15,7 +15,14 @@ TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP
 MEDIA_ROOT = Path(__file__).parent / "media"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-INSTALLED_APPS = ["tq.contrib.django", "store"]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+]
+LOGIN_REDIRECT_URL = "/tq/"
+
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
+INSTALLED_APPS += ["tq.contrib.django", "store"]
 if django.VERSION < (6,):
     INSTALLED_APPS += ["django_tasks"]
 

@@ -87,6 +87,8 @@ class StepRow:
         task: The task that the step waits for, if there is exactly one.
         undo: The step's compensation task, once it has been submitted.
         can_rerun_from: A new task can reuse the earlier steps, because none of them has been compensated.
+        is_wait: The row only waits for tasks that an earlier row has submitted.
+        is_awaited_later: A later row waits for this row's only task, and shows its outcome.
     """
 
     step: StepInfo
@@ -95,6 +97,12 @@ class StepRow:
     task: TaskInfo | None
     undo: TaskInfo | None
     can_rerun_from: bool
+    is_wait: bool = False
+    is_awaited_later: bool = False
+
+    @property
+    def label(self) -> str:
+        return f"wait for {self.step.name}" if self.is_wait else self.step.name
 
 
 @attrs.frozen
@@ -193,14 +201,22 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 
     Rerunning from a step reuses the results of the earlier steps. It is therefore offered only if no compensation
     (``undo``) task has been submitted for an earlier step.
+
+    The history describes a submission and a wait alike, so only the first row with a task counts as its submission.
     """
     rows: list[StepRow] = []
-    for step in steps:
+    last_position = {step.tasks: position for position, step in enumerate(steps) if len(step.tasks) == 1}
+    seen: set[str] = set()
+    for position, step in enumerate(steps):
+        is_wait = bool(step.tasks) and seen.issuperset(step.tasks)
+        is_awaited_later = not is_wait and last_position.get(step.tasks, position) > position
+        seen.update(step.tasks)
         duration_s = max(0.0, min(now, _get_end_time(step, tasks, now)) - step.started_at)
         task = tasks.get(step.tasks[0]) if len(step.tasks) == 1 else None
         undo = tasks.get(step.undo or "")
         can_rerun_from = not any(row.undo for row in rows)
-        rows.append(StepRow(step, _get_display_state(step, task, now), duration_s, task, undo, can_rerun_from))
+        state = _get_display_state(step, task, now)
+        rows.append(StepRow(step, state, duration_s, task, undo, can_rerun_from, is_wait, is_awaited_later))
     return rows
 
 
@@ -219,14 +235,14 @@ def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
     elif is_unfinished_step and not is_task_running:
         state, caption = "cancelled", "outcome unknown"
     elif state == "completed":
-        caption = f"{_PAST_VERBS[step.kind]} {duration}"
+        caption = f"{'finished after' if row.is_awaited_later else _PAST_VERBS[step.kind]} {duration}"
     elif state in _FAILURE_VERBS:
         caption = f"{_FAILURE_VERBS[state]} after {duration}"
     else:
         caption = f"{_PRESENT_VERBS[step.kind]} for {duration}"
     span = Span(_SPAN_KINDS[step.kind], step.started_at, step.started_at + row.duration_s, step.name)
     link = f"/tasks/{step.tasks[0]}" if len(step.tasks) == 1 else ""
-    return Row(step.name, state, [span], link, caption, is_pinned=state != "completed")
+    return Row(row.label, state, [span], link, caption, is_pinned=state != "completed")
 
 
 _SPAN_KINDS: Final[dict[str, SpanKind]] = {"step": "ran", "sleep": "slept", "task": "after"}

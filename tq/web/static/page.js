@@ -5,8 +5,13 @@
 
 const EVERY_MS = Number(document.body.dataset.refreshMs ?? 2000);
 const STALE_MS = EVERY_MS + 8000;
+const BACKOFF_MS_MAX = 30000;
+// A page inside an application occupies one of its workers, so there a slow response counts as a failure.
+const SLOW_MS = document.querySelector(".account") ? 1400 : Infinity;
+const IS_LIVE = "refreshes" in document.body.dataset;
 const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
+let pauseMs = EVERY_MS;
 
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key : undefined;
 
@@ -90,12 +95,21 @@ function localize(root) {
 }
 
 async function refresh() {
-  if (document.hidden || !document.querySelector("[data-live]")) return;
+  if (!IS_LIVE || document.hidden || !document.querySelector("[data-live]")) return;
+  // Each failure doubles the pause, so that open tabs cannot occupy a server whose broker does not respond.
+  pauseMs = Math.max(EVERY_MS, Math.min(2 * pauseMs, BACKOFF_MS_MAX));
+  const startedAt = Date.now();
   try {
-    const response = await fetch(location.href, {headers: {"X-Refresh": "1"}, signal: AbortSignal.timeout(STALE_MS)});
-    if (response.redirected) return location.reload();
-    if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
+    // A lost session can redirect to a sign-in page on another host, which a script may not fetch.
+    const response = await fetch(location.href, {headers: {"X-Refresh": "1"}, redirect: "manual", signal: AbortSignal.timeout(STALE_MS)});
+    if (response.type === "opaqueredirect") return location.reload();
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    if (!page.querySelector("body[data-refreshes]")) {  // The response is from a proxy or the application's login.
+      if (response.ok || [401, 403].includes(response.status)) location.reload();
+      return;
+    }
+    if (response.status < 500 && Date.now() - startedAt < SLOW_MS) pauseMs = EVERY_MS;
+    if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
     localize(page);
     for (const part of document.querySelectorAll("[data-live]")) {
       const fresh = page.querySelector(`[data-live="${part.dataset.live}"]`);
@@ -121,7 +135,7 @@ async function refresh() {
 
 function showAge() {
   const seconds = Math.round((Date.now() - lastRefreshAt) / 1000);
-  const isOld = Date.now() - lastRefreshAt > STALE_MS;
+  const isOld = IS_LIVE && Date.now() - lastRefreshAt > STALE_MS;
   for (const part of document.querySelectorAll("[data-age]")) {
     part.textContent = seconds < 3 ? "just now" : `${seconds} s ago`;
     part.closest(".seen").classList.toggle("old", isOld);
@@ -135,7 +149,7 @@ showSelection();
 document.querySelector("nav [aria-current=page]")?.scrollIntoView({block: "nearest", inline: "center"});
 (async () => {
   for (;;) {
-    await new Promise((wake) => setTimeout(wake, EVERY_MS));
+    await new Promise((wake) => setTimeout(wake, pauseMs));
     await refresh();
   }
 })();

@@ -158,7 +158,7 @@ def build_throughput_chart(history: History, length_s: float) -> Chart:
     # Each value is drawn in the middle of its merged interval.
     times = [since + (index + 0.5) * step_s for index in range(len(series["submitted"]))]
     y_max = round_up(_find_maximum(series))
-    y_axis = _YAxis(y_max, (f"{y_max:,.10g}/s", f"{y_max / 2:,.10g}/s"), lambda rate: f"{format_rate(rate)}/s")
+    y_axis = _YAxis(y_max, (f"{y_max:,.10g}/s", f"{y_max / 2:,.10g}/s"), _format_chart_rate)
     return _build_chart(history, since, times, series, y_axis)
 
 
@@ -233,6 +233,11 @@ def format_rate(number: float | None) -> str:
     if number is None:
         return "?"
     return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
+
+
+def _format_chart_rate(rate: float | None) -> str:
+    """Format a rate per second. One that would round to zero is shown per hour."""
+    return f"{rate * 3_600:.0f}/h" if rate and rate < 0.05 else f"{format_rate(rate)}/s"
 
 
 def format_measured_duration(length_s: float | None) -> str:

@@ -1,64 +1,20 @@
-"""Signing in and out, and the pages of API keys and the audit log."""
+"""The pages of API keys and the audit log."""
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
 from typing import Any, Final
 
-from starlette.requests import Request
 from starlette.responses import Response
 
 from tq.auth import api_keys
 from tq.auth.permissions import ROLE_CHOICES, from_roles, names_of
-from tq.errors import TqError, WrongHost
 from tq.system import RealRandom
 from tq.web.api.http import read_form
 from tq.web.api.routes import OPERATIONS_BY_NAME
-from tq.web.ui.health_summary import (
-    capitalize_first,
-)
-from tq.web.ui.site import PageRequest, Site, sanitize_redirect
+from tq.web.ui.site import PageRequest
 
 LIST_KEYS_TIMEOUT_S: Final = 5
 """How long the API keys page waits for the leader. The page has nothing to show without the leader's response."""
-
-
-async def sign_in(site: Site, request: Request) -> Response:
-    """Show the sign-in form, or exchange the submitted API key for a login cookie and redirect to the ``next``
-    page.
-    """
-    next_ = sanitize_redirect(request.query_params.get("next", "/"))
-    login_error = ""
-    try:
-        # Reject requests from other sites. A wrong Host header gets an error page, and other errors appear in the
-        # form.
-        site.api.check_page_request(request)
-        if request.method == "POST":
-            form = await read_form(request)
-            next_ = sanitize_redirect(form.get("next", ["/"])[0])
-            key = form.get("key", [""])[0].strip()
-            async with AsyncExitStack() as stack:
-                context = await site.api.open_context(stack, key, request)
-                login = await context.client.log_in()
-            response = site.redirect(next_)
-            site.api.logins.set_cookie(login, response, is_secure=_is_secure(request))
-            return response
-    except WrongHost as error:
-        return site.show_error(request, error)
-    except TqError as error:
-        login_error = capitalize_first(error.message)
-    return site.render(request, None, "login.html", 401 if login_error else 200, login_error=login_error, next=next_)
-
-
-async def sign_out(site: Site, request: Request) -> Response:
-    """Delete the login cookie and redirect to the sign-in page. A request from another site is rejected."""
-    try:
-        site.api.check_page_request(request)
-    except TqError as error:
-        return site.show_error(request, error)
-    response = site.redirect("/login")
-    site.api.logins.delete_cookie(request.cookies, response)
-    return response
 
 
 async def show_keys(page: PageRequest, new_key: Any = None) -> Response:
@@ -93,8 +49,3 @@ async def create_key(page: PageRequest) -> Response:
 async def show_audit_log(page: PageRequest) -> Response:
     changes = await page.context.client.audit()
     return page.render("audit.html", changes=changes)
-
-
-def _is_secure(request: Request) -> bool:
-    """Return whether the browser used HTTPS, even if a proxy has not reported that."""
-    return request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:")

@@ -15,12 +15,15 @@ from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import list_problems
 from tq.observability.node_diagnostics import Problem, list_newcomers
 from tq.web.api import crons, queues
-from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
+from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
 from tq.web.ui import activity
+from tq.web.ui.actions import DRAIN_EFFECT
 from tq.web.ui.health_summary import (
     OUTAGES,
+    Totals,
     arrange_problems,
     compute_metrics,
+    compute_totals,
     describe_fault_tolerance,
     summarize_health,
 )
@@ -40,15 +43,19 @@ HEALTHY_STATUS: Final = cast(ClusterStatus, {"cluster": {"leader": "?"}, "nodes"
 
 async def show_overview(page: PageRequest) -> Response:
     """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
-    overview = await fetch_overview(page.context)
-    query, history = page.request.query_params, overview.history
-    if activity.needs_day_history(query):
-        history = await page.context.cache.get_or_fetch(
-            "day history", lambda: fetch_or_none(page.context.client.history(day=True, timeout=LEADER_TIMEOUT_S))
-        )
+    query = page.request.query_params
+    is_day = activity.needs_day_history(query)
+    # These run concurrently, because each waits for a leader that may be unavailable.
+    overview: Overview
+    overview, changes, day_history = await gather(
+        lambda: fetch_overview(page.context),
+        lambda: _fetch_recent_changes(page),
+        lambda: _fetch_day_history(page, is_day),
+    )
     metrics = compute_metrics(overview)
     health = summarize_health(overview, metrics)
-    changes = await _fetch_recent_changes(page)
+    totals = await _fetch_totals(page, overview.history) if metrics.completed_per_s == 0 else None
+    history = day_history if is_day else overview.history
     top_problems, other_problems = arrange_problems(overview.problems, PROBLEMS_SHOWN)
     return page.render(
         "overview.html",
@@ -56,7 +63,8 @@ async def show_overview(page: PageRequest) -> Response:
         top_problems=top_problems,
         other_problems=other_problems,
         metrics=metrics,
-        activity=activity.build_activity(query, history),
+        totals=totals,
+        activity=activity.build_activity(query, history and _filter_marks(history, overview.status)),
         queues=_sort_by_wait(overview.queues),
         workers=overview.workers,
         cluster=overview.status,
@@ -110,7 +118,7 @@ async def show_queue(page: PageRequest) -> Response:
         "queue.html",
         queue=queue,
         workers=workers,
-        activity=activity.build_activity(request.query_params, history and _filter_marks(history, name)),
+        activity=activity.build_activity(request.query_params, history and _filter_marks(history, status, name)),
         defaults=_get_queue_defaults(status),
         # The page already shows the number of dead tasks.
         problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
@@ -142,6 +150,7 @@ async def show_workers(page: PageRequest) -> Response:
         "workers.html",
         workers=None if all_workers is None else workers,
         longest=longest_task_by_worker,
+        drain_effect=DRAIN_EFFECT,
         pagination=pagination,
     )
 
@@ -161,6 +170,22 @@ async def show_cluster(page: PageRequest) -> Response:
         cluster_summary=_summarize_cluster(status, problems),
         source=page.site.record_cluster_info(status),
     )
+
+
+async def _fetch_day_history(page: PageRequest, is_needed: bool) -> History | None:
+    if not is_needed:
+        return None
+    return await page.context.cache.get_or_fetch(
+        "day history", lambda: fetch_or_none(page.context.client.history(day=True, timeout=LEADER_TIMEOUT_S))
+    )
+
+
+async def _fetch_totals(page: PageRequest, hour: History | None) -> Totals | None:
+    """Count the tasks of the last day, or of the last hour if the brokers have recorded nothing before that."""
+    if hour is None:
+        return None
+    has_full_hour = bool(hour.submitted) and hour.submitted[0] is not None
+    return compute_totals(await _fetch_day_history(page, has_full_hour) or hour)
 
 
 async def _fetch_recent_changes(page: PageRequest) -> Sequence[Change]:
@@ -190,12 +215,17 @@ def _get_recent_rates(history: History | None) -> dict[str, tuple[float, float, 
     return {} if history is None else history.lately
 
 
-def _filter_marks(history: History, queue: str) -> History:
-    """Return an activity history without the chart events (``marks``) that concern other queues.
+def _filter_marks(history: History, status: ClusterStatus | None, queue: str | None = None) -> History:
+    """Return an activity history without the chart events (``marks``) that would only distract.
 
-    Events that name no queue, such as leader changes, are kept.
+    Those are the elections of a single node, which becomes the leader at every start, and with ``queue``, the events
+    of other queues.
     """
-    return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
+    is_single_node = status is not None and len(status["nodes"]) == 1
+    marks = [mark for mark in history.marks if not (is_single_node and mark.kind == "leader")]
+    if queue is not None:
+        marks = [mark for mark in marks if mark.facts.get("queue", queue) == queue]
+    return attrs.evolve(history, marks=tuple(marks))
 
 
 def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:

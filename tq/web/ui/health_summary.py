@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import Final, Literal
 
 import attrs
@@ -153,6 +154,22 @@ class Metrics:
     completed_line: Line | None = None
     failed_line: Line | None = None
     oldest_line: Line | None = None
+
+
+@attrs.frozen
+class Totals:
+    """The numbers of tasks in the last ``period_s`` seconds, which a quiet queue shows instead of rates."""
+
+    submitted: int
+    completed: int
+    period_s: float
+
+
+def compute_totals(history: History) -> Totals:
+    """Count all tasks in a history, including the interval that is in progress."""
+    recorded = list(dropwhile(lambda count: count is None, history.submitted))  # A restart erases the history.
+    submitted, completed = (sum(filter(None, counts)) for counts in (history.submitted, history.completed))
+    return Totals(submitted, completed, len(recorded) * history.step)
 
 
 def compute_metrics(overview: Overview) -> Metrics:

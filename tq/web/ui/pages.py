@@ -1,16 +1,17 @@
-"""The web UI's routes.
+"""The web UI's routes, and the permission that each one requires.
 
-A page handler queries the brokers with the visitor's API key and renders HTML. A script in the page requests it again
-every two seconds.
+A page handler queries the brokers and renders HTML. A script in the page requests it again every two seconds.
+
+An embedded broker trusts the application, so these permissions are all that limits a user of the mounted web UI. A
+route that READ allows must therefore change nothing.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from typing import Final
 
-from starlette.routing import Route
-
-from tq.web.ui.access_pages import create_key, show_audit_log, show_keys, sign_in, sign_out
+from tq.auth.permissions import Permission
+from tq.web.ui.access_pages import create_key, show_audit_log, show_keys
 from tq.web.ui.actions import (
     apply_to_selection,
     complete_promise,
@@ -22,7 +23,7 @@ from tq.web.ui.actions import (
 from tq.web.ui.cluster_pages import show_cluster, show_overview, show_queue, show_queues, show_schedules, show_workers
 from tq.web.ui.limit_pages import show_limit, show_limits
 from tq.web.ui.resubmit import resubmit_task
-from tq.web.ui.site import PageHandler, Site
+from tq.web.ui.site import PageRoute
 from tq.web.ui.task_pages import (
     list_completions,
     search,
@@ -35,42 +36,34 @@ from tq.web.ui.task_pages import (
     show_tasks,
 )
 
+READ, SUBMIT, OPERATE, ADMIN = Permission.READ, Permission.SUBMIT, Permission.OPERATE, Permission.ADMIN
 
-def build_routes(site: Site) -> list[Route]:
-    routes = [Route("/static/{name}", site.serve_static)]
-    get_handlers: dict[str, PageHandler] = {
-        "/": show_overview,
-        "/queues": show_queues,
-        "/queues/{name}": show_queue,
-        "/limits": show_limits,
-        "/limits/{name}": show_limit,
-        "/tasks": show_tasks,
-        "/tasks/{id}": show_task,
-        "/durable": show_durable_tasks,
-        "/groups/{id}": show_group,
-        "/jobs": show_jobs,
-        "/jobs/{id}": show_job,
-        "/bulk/{operation}": preview_bulk_action,
-        "/selected/{action}": preview_selection,
-        "/completions": list_completions,
-        "/failures": show_failures,
-        "/crons": show_schedules,
-        "/workers": show_workers,
-        "/cluster": show_cluster,
-        "/keys": show_keys,
-        "/audit": show_audit_log,
-        "/search": search,
-    }
-    post_handlers: dict[str, PageHandler] = {
-        "/do/{operation}": run_action,
-        "/selected/{action}": apply_to_selection,
-        "/again/{id}": resubmit_task,
-        "/answer/{id}": complete_promise,
-        "/signal/{id}": send_signal,
-        "/keys": create_key,
-    }
-    for method, handlers in (("GET", get_handlers), ("POST", post_handlers)):
-        routes += [Route(path, site.build_endpoint(handler), methods=[method]) for path, handler in handlers.items()]
-    routes.append(Route("/login", partial(sign_in, site), methods=["GET", "POST"]))
-    routes.append(Route("/logout", partial(sign_out, site), methods=["POST"]))
-    return routes
+ROUTES: Final = (
+    PageRoute("GET", "/", show_overview, READ, "Overview"),
+    PageRoute("GET", "/queues", show_queues, READ, "Queues"),
+    PageRoute("GET", "/queues/{name}", show_queue, READ),
+    PageRoute("GET", "/limits", show_limits, READ, "Limits"),
+    PageRoute("GET", "/limits/{name}", show_limit, READ),
+    PageRoute("GET", "/tasks", show_tasks, READ, "Tasks"),
+    PageRoute("GET", "/tasks/{id}", show_task, READ),
+    PageRoute("GET", "/durable", show_durable_tasks, READ, "Durable tasks"),
+    PageRoute("GET", "/groups/{id}", show_group, READ),
+    PageRoute("GET", "/jobs", show_jobs, READ),
+    PageRoute("GET", "/jobs/{id}", show_job, READ),
+    PageRoute("GET", "/completions", list_completions, READ),
+    PageRoute("GET", "/failures", show_failures, READ, "Failures"),
+    PageRoute("GET", "/crons", show_schedules, READ, "Schedules"),
+    PageRoute("GET", "/workers", show_workers, READ, "Workers"),
+    PageRoute("GET", "/cluster", show_cluster, READ, "Cluster"),
+    PageRoute("GET", "/search", search, READ),
+    PageRoute("GET", "/bulk/{operation}", preview_bulk_action, OPERATE),
+    PageRoute("GET", "/selected/{action}", preview_selection, OPERATE),
+    PageRoute("POST", "/selected/{action}", apply_to_selection, OPERATE),
+    PageRoute("POST", "/do/{operation}", run_action, SUBMIT | OPERATE | ADMIN),
+    PageRoute("POST", "/again/{id}", resubmit_task, SUBMIT),
+    PageRoute("POST", "/answer/{id}", complete_promise, SUBMIT),
+    PageRoute("POST", "/signal/{id}", send_signal, SUBMIT),
+    PageRoute("GET", "/keys", show_keys, ADMIN, "API keys"),
+    PageRoute("POST", "/keys", create_key, ADMIN),
+    PageRoute("GET", "/audit", show_audit_log, ADMIN, "Audit log"),
+)

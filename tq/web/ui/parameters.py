@@ -44,7 +44,7 @@ def get_int_parameter(request: Request, name: str) -> int:
 def convert_age_to_timestamp(page: PageRequest, within: str) -> str:
     """Convert the ``within`` parameter, a task's maximum age in seconds, to the earliest submission time."""
     age_s = Number().parse("within", [within])
-    return str(page.site.api.now_s() - age_s)
+    return str(page.site.now_s() - age_s)
 
 
 def expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:

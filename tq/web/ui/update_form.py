@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
+from typing import Final
 
 from tq.errors import InvalidRequest
+from tq.web.api.tasks import TIMESTAMP
+
+CONFIRMED_FIELD: Final = "confirmed"
+"""The field with which the user accepts a due time in the past."""
 
 
 def to_parameters(form: Mapping[str, list[str]]) -> dict[str, list[str]]:
@@ -25,3 +30,11 @@ def to_parameters(form: Mapping[str, list[str]]) -> dict[str, list[str]]:
     if parameters.keys() == {"id"}:
         raise InvalidRequest("the task was not changed, because both fields are empty. Enter a due time or a priority")
     return parameters
+
+
+def find_past_time(parameters: Mapping[str, list[str]], now_s: float) -> float | None:
+    """Return the new due time if it has passed. A mistyped date would otherwise start the task immediately."""
+    if "not_before" not in parameters:
+        return None
+    due: float = TIMESTAMP.parse("due", parameters["not_before"])
+    return due if due < now_s else None

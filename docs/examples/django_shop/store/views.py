@@ -1,15 +1,22 @@
-"""The shop's views and URLs. A real shop must also authenticate its callers."""
+"""The shop's views and URLs. A real shop must also authenticate its customers."""
 
+from django.contrib.admin.views.decorators import staff_member_required
+from django.contrib.auth.views import LoginView
 from django.core.files.storage import default_storage
 from django.db import transaction
 from django.http import FileResponse, JsonResponse
 from django.shortcuts import get_object_or_404, render
-from django.urls import path
+from django.urls import path, re_path
+from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST
 
 from store.models import Order
 from store.tasks import confirm_payment, export_orders, fulfil, percent, send_receipt
 from tq import BrokerUnavailable, InvalidState, NotFound, WaitTimeout
+from tq.contrib.django import app
+from tq.contrib.web import WebUI
+
+ui = WebUI(app, "/tq", site_url="/exports")
 
 
 @require_POST
@@ -58,6 +65,13 @@ def download(request, id):
     return FileResponse(default_storage.open(export_orders.handle(id).result(timeout=5)), as_attachment=True)
 
 
+@csrf_exempt  # tq rejects forms from other sites itself.
+@staff_member_required(login_url="/login")
+def tq_ui(request, path):
+    role = "operator" if request.user.is_superuser else "viewer"
+    return ui.django(request, path, user=request.user.get_username(), role=role)
+
+
 urlpatterns = [
     path("orders", checkout),
     path("orders/<int:order>", show_order),
@@ -65,4 +79,6 @@ urlpatterns = [
     path("exports", export),
     path("exports/<uuid:id>", export_progress),
     path("exports/<uuid:id>/file", download),
+    path("login", LoginView.as_view(template_name="login.html")),
+    re_path(r"^tq/(.*)$", tq_ui),
 ]
