@@ -52,7 +52,9 @@ EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True, has_worker_m
 NINTH = Release("12940072", 10, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.10.0: whole-workflow cancellation and retry
 TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
+# 0.11.0: embedded mode, `update`
+ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH]
 PREVIOUS = RELEASES[-1]
 
 

@@ -45,7 +45,9 @@ TASKS = {
         "dead": 2,
     },
 }
-TASKS |= dict.fromkeys(["cd9c1515", "59c438d4", "e62c233f", "aba00450", "12940072", "9a60a3b5"], TASKS["98f96599"])
+TASKS |= dict.fromkeys(
+    ["cd9c1515", "59c438d4", "e62c233f", "aba00450", "12940072", "9a60a3b5", "f256ed65"], TASKS["98f96599"]
+)
 
 
 def test_every_backup_has_expected_counts() -> None:
