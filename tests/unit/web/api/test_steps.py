@@ -71,3 +71,20 @@ def test_rerun_is_offered_only_before_compensated_steps() -> None:
     steps = [StepInfo(name, "step", name, 1.0, 2.0, "completed", undo=name) for name in ("look", "charge", "send")]
     assert [row.can_rerun_from for row in build_rows(steps, {"charge": undo}, 3.0)] == [True, True, False]
     assert all(row.can_rerun_from for row in build_rows(steps, {}, 3.0))
+
+
+@pytest.mark.parametrize(
+    ("awaited", "expected"),
+    [
+        ([["t1"]], [("send", False)]),
+        ([["t1"], ["t2"]], [("send", False), ("send", False)]),
+        ([["t1"], ["t1"], ["t1"]], [("send", True), ("wait for send", False), ("wait for send", False)]),
+        ([["t1", "t2"], ["t2"]], [("send", False), ("wait for send", False)]),
+        ([["t1"], ["t2"], ["t1", "t2"]], [("send", False), ("send", False), ("wait for send", False)]),
+    ],
+)
+def test_wait_for_a_child_does_not_look_like_a_second_run(
+    awaited: list[list[str]], expected: list[tuple[str, bool]]
+) -> None:
+    steps = [StepInfo(str(at), "task", "send", 100.0, tasks=tuple(ids)) for at, ids in enumerate(awaited)]
+    assert [(row.label, row.is_awaited_later) for row in build_rows(steps, SAMPLES, now=200.0)] == expected

@@ -12,7 +12,14 @@ from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS
 from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview
-from tq.web.ui.health_summary import arrange_problems, compute_metrics, select_top_problems, summarize_health
+from tq.web.ui.health_summary import (
+    Totals,
+    arrange_problems,
+    compute_metrics,
+    compute_totals,
+    select_top_problems,
+    summarize_health,
+)
 
 HOUR = 360
 QUIET = (0,) * HOUR
@@ -94,3 +101,8 @@ def test_metrics_and_backlog_trend() -> None:
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
     metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
     assert metrics.trend == "steady", "it is not emptied any more"
+
+
+def test_totals_cover_the_time_since_the_start_and_the_current_interval() -> None:
+    history = attrs.evolve(HISTORY, submitted=(None, None, 30, 0, None, 10), completed=(None, None, 28, 2, None, 7))
+    assert compute_totals(history) == Totals(submitted=40, completed=37, period_s=40.0)
