@@ -19,6 +19,7 @@ from tq.broker.cluster.format_gate import FormatGate
 from tq.config import RetentionSection
 from tq.sim.scenario import play
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.log_formats import FORMAT
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
@@ -44,7 +45,7 @@ from tq.store.memory import MemoryStore
 assert sys.modules["tq"].__file__.startswith(sys.argv[1])
 settings, entries = cbor2.load(sys.stdin.buffer)
 store = MemoryStore()
-machine = Machine(store.txn, Settings(*settings[:6]))  # The later settings need a newer format.
+machine = Machine(store.txn, Settings(*settings))
 for index, data in entries:
     machine.apply(index, data)
     print(state_digest(store.txn).hex())
@@ -78,8 +79,10 @@ def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatc
     monkeypatch.setattr(
         FormatGate, "supported_range", lambda _self: [1, old.release.formats]
     )  # as if the cluster still had an old node
-    monkeypatch.setattr("tq.sim.scenario.purge_under_faults", purge_in_the_old_format)
-    cluster = play(seed, is_old_format=True).cluster
+    is_old_format = old.release.formats < FORMAT
+    if is_old_format:
+        monkeypatch.setattr("tq.sim.scenario.purge_under_faults", purge_in_the_old_format)
+    cluster = play(seed, is_old_format=is_old_format).cluster
     broker = next(iter(cluster.hosts.values())).broker
     assert broker is not None
     settings = broker.replica.applier.machine.settings
@@ -90,10 +93,11 @@ def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatc
     for index, data in entries:
         machine.apply(index, data)
         digests.append(state_digest(store.txn).hex())
+    known_settings = attrs.astuple(settings)[: 6 if is_old_format else None]  # The others need a newer format.
     process = subprocess.run(
         [sys.executable, "-P", "-c", APPLY, str(old.code)],
         env={"PYTHONPATH": str(old.code)},
-        input=cbor2.dumps([attrs.astuple(settings), entries]),
+        input=cbor2.dumps([known_settings, entries]),
         capture_output=True,
         check=False,
         timeout=300,
