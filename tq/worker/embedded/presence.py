@@ -1,18 +1,53 @@
-"""The lock through which an embedded queue's broker learns that a worker has exited (``queue_directory.py``)."""
+"""The file through which an embedded queue's broker learns a worker's state (``queue_directory.py``)."""
 
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 
 from tq import portability
 from tq.errors import ConfigError
-from tq.system.queue_directory import WORKERS, FileLock, QueueDirectory
+from tq.system.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
 
 
-def lock_presence(directory: QueueDirectory, worker_name: str) -> FileLock:
-    """Return the worker's lock, which must stay open while it can run tasks. Raises ``ConfigError``."""
-    name = f"{WORKERS}/{worker_name}"
+class Presence:
+    """A worker's locked file. Any thread or signal handler may call the methods. Creating it raises ``ConfigError``.
+
+    Attributes:
+        lock: It must stay open while the worker can run tasks.
+    """
+
+    def __init__(self, directory: QueueDirectory, worker_name: str) -> None:
+        name = f"{WORKERS}/{worker_name}"
+        self._path = directory.path(name)
+        self.lock = _lock(directory, name)
+        self._is_draining = False
+        self.report()
+
+    def mark_draining(self) -> None:
+        """Record that a kill from now on is not the tasks' fault, even if it also kills the broker."""
+        self._is_draining = True
+        self.report()
+
+    def report(self) -> None:
+        """Update the file's flags. Call this regularly, because a debugger can attach later and stop all threads."""
+        with suppress(OSError):  # The directory was deleted or is unwritable, which the broker reports.
+            # The loop repairs an outdated value that this call has written over that of a concurrent call.
+            while self.lock.descriptor >= 0 and os.stat(self._path).st_size != (flags := self._flags()):
+                os.truncate(self._path, flags)
+
+    def _flags(self) -> int:
+        return IS_DRAINING * self._is_draining | IS_DEBUGGED * has_debugger()
+
+
+def has_debugger() -> bool:
+    """Return whether a debugger has registered with ``sys.monitoring``, which exists since Python 3.12."""
+    monitoring = getattr(sys, "monitoring", None)
+    return monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None
+
+
+def _lock(directory: QueueDirectory, name: str) -> FileLock:
     try:
         os.makedirs(directory.path(WORKERS), 0o700, exist_ok=True)
         while True:
@@ -25,9 +60,3 @@ def lock_presence(directory: QueueDirectory, worker_name: str) -> FileLock:
         raise ConfigError(
             f"cannot create {directory.path(name)}: {error.strerror}. Check the permissions and the free disk space."
         ) from error
-
-
-def mark_draining(lock: FileLock) -> None:
-    """Record that a kill from now on is not the tasks' fault, even if it also kills the broker."""
-    with suppress(OSError):  # The worker has already stopped.
-        os.ftruncate(lock.descriptor, 1)

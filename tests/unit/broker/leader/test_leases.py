@@ -303,3 +303,24 @@ def test_throttled_connections_postpone_expiry_without_any_heartbeat(rig):
     assert rig.due() == []
     rig.advance_ms(LEASE_MS // 3)
     assert rig.due() == [1]
+
+
+def test_extension_keeps_only_the_silent_workers_session_and_leases(rig):
+    rig.leases.add_leases(A, 11, [T1])
+    rig.leases.add_leases(B, 12, [T2])
+    for _ in range(20):
+        rig.advance_ms(500)
+        rig.leases.extend_if_silent(A)
+    assert (rig.due(), rig.silent()) == ([12], [B])
+    rig.advance_ms(SESSION_MS)
+    assert 11 in rig.due()
+    assert A in rig.silent()
+
+
+def test_extension_does_not_keep_a_lease_that_heartbeats_omit(rig):
+    rig.leases.add_leases(A, 11, [T1])
+    for _ in range(2):
+        rig.advance_ms(LEASE_MS // 2)
+        rig.leases.extend_if_silent(A)
+        rig.leases.heartbeat(A, [])
+    assert rig.due() == [11]
