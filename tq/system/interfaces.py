@@ -62,7 +62,10 @@ class Disk(Protocol):
         ...
 
     def list(self, path: str = "") -> list[str]:
-        """Return the sorted names in a directory, or an empty list if it does not exist."""
+        """Return the sorted names in a directory, or an empty list if it does not exist.
+
+        A real directory can also contain other programs' hidden files, such as macOS's ``._NAME``. They are omitted.
+        """
         ...
 
     def exists(self, path: str) -> bool: ...
