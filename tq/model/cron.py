@@ -268,8 +268,8 @@ def get_timetable(expression: str, zone: str, start_ms: int | None = None, end_m
 
 
 def format_local_time(moment_ms: int, zone: str) -> str:
-    """Format a time in a time zone: ``2026-10-25 02:30 CET``."""
-    local = datetime.fromtimestamp(moment_ms / SECOND_MS, _load_zone(zone))
+    """Format a time in a time zone: ``2026-10-25 02:30 CET``. Later times than any run appear as the last one."""
+    local = datetime.fromtimestamp(min(moment_ms, _LAST_MS) / SECOND_MS, _load_zone(zone))
     return local.strftime("%Y-%m-%d %H:%M:%S %Z" if local.second else "%Y-%m-%d %H:%M %Z")
 
 
