@@ -13,16 +13,21 @@ import re
 import shutil
 import sys
 import textwrap
+from contextvars import ContextVar
 from typing import Any, Final
 
 import typer
 
 from tq.util.redact import create_argument_mask
 from tq.util.shell_quote import escape_controls, escape_json_controls
+from tq.util.suggested_commands import address_commands
 
 ASCII_FALLBACKS: Final = {"…": "...", "█": "#", "▓": "=", "░": "-", "–": "-", "’": "'", "“": '"', "”": '"', "\xa0": " "}
 """ASCII replacements for the characters that tq draws and for typographic punctuation."""
 ERROR_HANDLER_NAME: Final = "tq.nearest"
+
+BROKERS: Final[ContextVar[str | None]] = ContextVar("tq_cli_brokers", default=None)
+"""The address that the running command uses. The commands that its messages suggest must reach the same queue."""
 
 sanitize: Final = escape_controls
 """Escapes control characters. Piped output is escaped too, because it often ends up on a terminal."""
@@ -81,6 +86,16 @@ def echo_line(text: str) -> None:
     echo(escape_line(text))
 
 
+def echo_advice(text: str) -> None:
+    """Write one line of tq's own words, which may suggest a command."""
+    echo_line(with_address(text))
+
+
+def with_address(text: str) -> str:
+    """Add an embedded queue's address to the commands in a message. Never pass a task's data."""
+    return address_commands(text, BROKERS.get())
+
+
 def echo_fields(*fields: str) -> None:
     """Write one line of tab-separated fields."""
     echo("\t".join(map(escape_line, fields)))
@@ -104,7 +119,7 @@ def can_encode(text: str) -> bool:
 
 def print_message(text: str) -> None:
     """Write a message to standard error, wrapped to the terminal's width."""
-    text = sanitize(text)
+    text = sanitize(with_address(text))
     if sys.stderr.isatty():
         text = wrap_text(text, shutil.get_terminal_size()[0])
     try:

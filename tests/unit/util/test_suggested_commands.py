@@ -1,7 +1,9 @@
 import shlex
 
 import pytest
+import typer.main
 
+from tq.cli.main import new_app
 from tq.util.shell_quote import command
 from tq.util.suggested_commands import address_command, address_commands
 
@@ -55,3 +57,15 @@ def test_address_is_one_shell_word(address):
 def test_unclosed_command_is_left_alone():
     text = "`tq status " + "word " * 50_000
     assert address_commands(text, QUEUE) == text
+
+
+def list_commands(parent, words=()):
+    for name, child in parent.commands.items():
+        yield from list_commands(child, (*words, name)) if hasattr(child, "commands") else [((*words, name), child)]
+
+
+@pytest.mark.slow
+def test_exactly_the_commands_with_the_option_receive_it():
+    for words, child in list_commands(typer.main.get_group(new_app())):
+        has_option = any("--brokers" in parameter.opts for parameter in child.params)
+        assert (QUEUE in address_command(" ".join(["tq", *words]), QUEUE)) == has_option, words

@@ -12,10 +12,16 @@ from typing import Any
 from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe, T
 from tq.errors import TqError
+from tq.util.suggested_commands import address_commands
 
 
 class Runner(ABC):
     """A base class that runs client operations (generators that yield I/O requests, called effects) by blocking."""
+
+    @property
+    def address(self) -> str | None:
+        """The address of the broker that was tried most recently, or None."""
+        return None
 
     def run(self, operation: Operation[T]) -> T:
         """Run a client operation (a generator that yields I/O requests), and return its result.
@@ -37,6 +43,9 @@ class Runner(ABC):
             result: T = stop.value
             started_calls[:] = [call for call in started_calls if not call.done]  # Finished calls need no cleanup.
             return result
+        except TqError as error:
+            _add_address(error, self.address)
+            raise
         finally:
             operation.close()
             if started_calls:
@@ -98,6 +107,11 @@ class Runner(ABC):
 class AsyncRunner(ABC):
     """A base class that runs client operations (generators that yield I/O requests, called effects) with ``await``."""
 
+    @property
+    def address(self) -> str | None:
+        """The address of the broker that was tried most recently, or None."""
+        return None
+
     async def run(self, operation: Operation[T]) -> T:
         """Run a client operation (a generator that yields I/O requests), and return its result.
 
@@ -117,6 +131,9 @@ class AsyncRunner(ABC):
         except StopIteration as stop:
             result: T = stop.value
             return result
+        except TqError as error:
+            _add_address(error, self.address)
+            raise
         finally:
             operation.close()
             if started_calls:
@@ -165,3 +182,9 @@ class AsyncRunner(ABC):
     @abstractmethod
     def _give_up(self, calls: list[Call]) -> None:
         """Give up calls that an operation started and no longer waits for."""
+
+
+def _add_address(error: TqError, address: str | None) -> None:
+    """Make the commands that the error suggests reach an embedded queue."""
+    if (message := address_commands(error.message, address)) != error.message:
+        error.message, error.args = message, (message,)

@@ -1,0 +1,74 @@
+"""Selects the stopped node on which ``tq restore`` and ``tq compact`` work."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
+
+from tq.cli.base import EXIT_USAGE, fail
+
+if TYPE_CHECKING:
+    from tq.config import Config
+
+EmbeddedQueue = Annotated[
+    str | None,
+    typer.Option(
+        "--brokers",
+        metavar="embedded:/DIRECTORY",
+        help="Address of an embedded queue, instead of --config. [env var: TQ_BROKERS]",
+    ),
+]
+
+
+class Node(NamedTuple):
+    """A node's configuration. ``is_embedded`` is true if an embedded queue's address has selected it."""
+
+    config: Config
+    is_embedded: bool = False
+
+
+def choose_node(config: Path | None, address: str | None, environ: Mapping[str, str]) -> Node:
+    """Return the node that the options select, or else the environment. Exits if there is none."""
+    from tq.config import load
+    from tq.net.embedded.directory import directory_of
+    from tq.protocol.addresses import is_embedded
+    from tq.system.queue_directory import BrokerRecord
+
+    if config is not None and address is not None:
+        fail("--config and --brokers both select a data directory. Pass only one of them", EXIT_USAGE)
+    if address is None and (config is not None or environ.get("TQ_NODE__DATA_DIR")):
+        return Node(load(config, environ).config)
+    address = environ.get("TQ_BROKERS", "") if address is None else address
+    if not is_embedded(address):
+        fail(
+            "this command works on a data directory. Pass --config FILE for a broker's, or --brokers "
+            "embedded:/DIRECTORY, with an absolute path, for an embedded queue",
+            EXIT_USAGE,
+        )
+    # An embedded broker ignores the other variables, such as TQ_NODE__ID.
+    settings = BrokerRecord().merge_settings(environ)
+    return Node(load(None, settings, {"node.data_dir": directory_of(address).root}).config, is_embedded=True)
+
+
+@contextmanager
+def exclude_applications(data_dir: str) -> Iterator[None]:
+    """If the directory is an embedded queue, exit if it is in use, and make new users wait until the block ends."""
+    from tq.system.queue_directory import USERS_LOCK, QueueDirectory
+
+    directory = QueueDirectory(data_dir)
+    if not os.access(directory.path(USERS_LOCK), os.W_OK):  # The command itself reports an inaccessible directory.
+        yield
+        return
+    if (lock := directory.try_lock(USERS_LOCK)) is None:
+        fail(
+            f"the embedded queue in {data_dir} is in use. Stop the application, and any worker or web UI that uses "
+            "the queue. Its broker then exits",
+            EXIT_USAGE,
+        )
+    with lock:
+        yield
