@@ -6,6 +6,8 @@ from contextvars import ContextVar
 from typing import Final
 
 LOADING_MODULE: Final[ContextVar[str | None]] = ContextVar("tq_loading_module", default=None)
+CHILD_LOADING_MODULE: Final[ContextVar[str | None]] = ContextVar("tq_child_loading_module", default=None)
+"""Like ``LOADING_MODULE``, but only in the child processes that run tasks with ``executor="process"``."""
 IS_RELOADING_VARIABLE: Final = "TQ_WORKER_IS_RELOADING"
 """The environment variable that is set in a reloading worker and in its child processes."""
 IS_DEV_VARIABLE: Final = "TQ_WORKER_IS_DEV"

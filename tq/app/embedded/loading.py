@@ -11,24 +11,25 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Any, Final
 
+from tq.app.embedded.interfaces import EmbeddableApp
 from tq.app.import_paths import MAIN_MODULES, find_import_path, module_name
 from tq.errors import ConfigError
 from tq.runtime.frames import current_frames, module_of
-from tq.worker.handlers import LoadedApp
+from tq.worker.handlers import Handlers, LoadedApp
 
 EXCLUSIVE_OPTIONS: Final = ("unique", "order_key", "concurrency_key")
 
 log: Final = logging.getLogger("tq.embedded")
 
 
-def load_app(app: Any, resources: Mapping[str, Any]) -> tuple[LoadedApp, str]:
+def load_app(app: EmbeddableApp, resources: Mapping[str, Any]) -> tuple[LoadedApp, str]:
     """Return what the worker runs, and the target that its child processes load. Raises ``ConfigError``."""
     target = app._import_for_embedding()
     factories = app.resources | {name: _provide(value) for name, value in resources.items()}
     loaded = LoadedApp(app.handlers, app.worker_middleware, factories, app)
-    _check_resources(loaded, resources)
-    _warn_about_overlaps(loaded)
-    return loaded, target or _find_child_target(loaded)
+    _check_resources(app, loaded.handlers, resources)
+    _warn_about_overlaps(app, loaded.handlers)
+    return loaded, target or _find_child_target(app, loaded.handlers)
 
 
 def _provide(value: object) -> Callable[[], Iterator[object]]:
@@ -38,9 +39,9 @@ def _provide(value: object) -> Callable[[], Iterator[object]]:
     return factory
 
 
-def _check_resources(loaded: LoadedApp, resources: Mapping[str, Any]) -> None:
-    for name in resources.keys() - loaded.app.resources.keys():
-        requesters = [handler for handler in loaded.handlers if name in handler.resources.values()]
+def _check_resources(app: EmbeddableApp, handlers: Handlers, resources: Mapping[str, Any]) -> None:
+    for name in resources.keys() - app.resources.keys():
+        requesters = [handler for handler in handlers if name in handler.resources.values()]
         if not requesters:
             log.warning("tq: no task requests the resource %r that `app.embedded()` received. Check its name.", name)
         for handler in requesters:
@@ -51,9 +52,9 @@ def _check_resources(loaded: LoadedApp, resources: Mapping[str, Any]) -> None:
                 )
 
 
-def _warn_about_overlaps(loaded: LoadedApp) -> None:
-    for handler in loaded.handlers:
-        task = loaded.app.tasks.get(handler.type)
+def _warn_about_overlaps(app: EmbeddableApp, handlers: Handlers) -> None:
+    for handler in handlers:
+        task = app.tasks.get(handler.type)
         if task is None or handler.executor != "thread":
             continue
         has_slot = task.call_limits is not None and task.call_limits.slot_names
@@ -67,9 +68,9 @@ def _warn_about_overlaps(loaded: LoadedApp) -> None:
             )
 
 
-def _find_child_target(loaded: LoadedApp) -> str:
+def _find_child_target(app: EmbeddableApp, all_handlers: Handlers) -> str:
     """Return the app's path and the modules that child processes need, which the app's module may not import."""
-    app, handlers = loaded.app, [handler for handler in loaded.handlers if handler.executor == "process"]
+    handlers = [handler for handler in all_handlers if handler.executor == "process"]
     if not handlers:
         return ""
     try:
@@ -79,8 +80,9 @@ def _find_child_target(loaded: LoadedApp) -> str:
             f'task {handlers[0].type} has executor="process", so a child process must import its app. Assign the app '
             "to a variable at the top level of a module."
         ) from None
-    functions = [app._definitions[each.type].function for each in handlers if each.type in app._definitions]
-    functions += [app.resources.get(resource) for each in handlers for resource in each.resources.values()]
+    functions = [app.definitions[each.type].function for each in handlers if each.type in app.definitions]
+    resources = {resource for each in handlers for resource in each.resources.values()}
+    functions += [factory for resource, factory in app.resources.items() if resource in resources]
     modules = {getattr(inspect.unwrap(function), "__module__", None) or module for function in functions}
     return ",".join([f"{_to_importable(module)}:{name}", *map(_to_importable, sorted(modules - {module}))])
 
