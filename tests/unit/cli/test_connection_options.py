@@ -74,4 +74,4 @@ def test_every_connecting_command_has_access_options() -> None:
         name
         for name, options in options_by_command.items()
         if not {"--api-key-file", "--ca-file", "--insecure"} <= options
-    ] == []
+    ] == ["restore", "compact"]  # Their option only names an embedded queue's directory.

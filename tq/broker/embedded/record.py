@@ -5,7 +5,6 @@ Other brokers count the window from their own start. An embedded one may never r
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Final
 
@@ -30,13 +29,9 @@ def record_start(directory: QueueDirectory, settings: Mapping[str, str], broker:
     paths = list(dict.fromkeys([directory.root, *previous.paths]))[:PATHS_MAX]
     record = BrokerRecord(VERSION, settings, FORMATS[-1], term, upgraded_ms, paths)
     try:
-        write_record(directory, record)
+        atomic_write.replace(directory.path(RECORD), record.encode())
     except OSError as error:  # A broker on a full disk must still serve, so that tasks can be purged.
         structlog.get_logger("tq.broker").warning("cannot store the broker's settings", error=str(error))
-
-
-def write_record(directory: QueueDirectory, record: BrokerRecord) -> None:
-    atomic_write.replace(directory.path(RECORD), json.dumps(record._asdict()).encode())
 
 
 def find_window_start_ms(previous: BrokerRecord, term: int, now_ms: int) -> int:
