@@ -102,7 +102,7 @@ class StepRow:
 
     @property
     def label(self) -> str:
-        return f"wait for {self.step.name}" if self.is_wait else self.step.name
+        return f"{self.step.name} (wait)" if self.is_wait else self.step.name
 
 
 @attrs.frozen
@@ -205,11 +205,11 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
     The history describes a submission and a wait alike, so only the first row with a task counts as its submission.
     """
     rows: list[StepRow] = []
-    last_position = {step.tasks: position for position, step in enumerate(steps) if len(step.tasks) == 1}
+    last_position = {step.tasks: position for position, step in enumerate(steps)}
     seen: set[str] = set()
     for position, step in enumerate(steps):
         is_wait = bool(step.tasks) and seen.issuperset(step.tasks)
-        is_awaited_later = not is_wait and last_position.get(step.tasks, position) > position
+        is_awaited_later = not is_wait and len(step.tasks) == 1 and last_position[step.tasks] > position
         seen.update(step.tasks)
         duration_s = max(0.0, min(now, _get_end_time(step, tasks, now)) - step.started_at)
         task = tasks.get(step.tasks[0]) if len(step.tasks) == 1 else None

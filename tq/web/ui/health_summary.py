@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from itertools import dropwhile
@@ -169,7 +170,9 @@ def compute_totals(history: History) -> Totals:
     """Count all tasks in a history, including the interval that is in progress."""
     recorded = list(dropwhile(lambda count: count is None, history.submitted))  # A restart erases the history.
     submitted, completed = (sum(filter(None, counts)) for counts in (history.submitted, history.completed))
-    return Totals(submitted, completed, len(recorded) * history.step)
+    period_s = len(recorded) * history.step
+    unit_s = 60 if period_s <= 3_600 else 3_600  # The period is rounded up, so that it includes all of the tasks.
+    return Totals(submitted, completed, math.ceil(period_s / unit_s) * unit_s)
 
 
 def compute_metrics(overview: Overview) -> Metrics:

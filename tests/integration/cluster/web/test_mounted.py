@@ -8,9 +8,11 @@ from __future__ import annotations
 import html
 import re
 import shlex
+import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -26,6 +28,7 @@ from tests.integration.cluster.processes import Sandbox, eventually, start_all, 
 from tq import App, AsyncClient, Client, InvalidRequest
 from tq.auth.permissions import NONE, Permission
 from tq.client.core import ClientCore
+from tq.client.models import History
 from tq.contrib.web import WebUI
 from tq.errors import ConfigError
 from tq.net.embedded.directory import create_queue, directory_of
@@ -269,6 +272,16 @@ def test_latest_possible_due_time_breaks_no_page(site: Site, client: Client) -> 
     assert {site(path).status_code for path in [*paths, "/bulk/cancel_tasks?queue=parked"]} == {200}
 
 
+def test_overview_counts_tasks_when_their_rate_is_zero(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fetch_history(_client: AsyncClient, *, day: bool = False, **_options: Any) -> History:
+        step, counts = (60.0, (900, *[0] * 1_438, 7)) if day else (10.0, (*[0] * 359, 7))
+        return History(step, time.time() - step * len(counts), counts, counts, counts, counts, counts, ())
+
+    monkeypatch.setattr(AsyncClient, "history", fetch_history)
+    site("/do/pause_queue", {"name": "counted"})
+    assert re.search(r"<dt>Completed</dt><dd>907</dd>.{0,50}24\sh", site("/").text)
+
+
 def test_overview_of_a_single_node_has_no_election(site: Site, client: Client) -> None:
     finish(client, "quiet")
     assert "leader" in {mark.kind for mark in client.history().marks}
@@ -293,7 +306,7 @@ def test_fastapi_passes_the_form(app: App, client: Client, reads_body: bool) -> 
     assert client.get(id).state == "cancelled"
 
 
-def test_misuse_is_reported(site: Site, app: App) -> None:
+def test_misuse_is_reported(site: Site, app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     for options in ({"role": "app"}, {"role": None}, {"role": "viewer,admin"}, {"user": object()}):
         with pytest.raises(ConfigError, match=f"`{next(iter(options))}`"):
             site("/", **options)
@@ -307,6 +320,9 @@ def test_misuse_is_reported(site: Site, app: App) -> None:
     with pytest.raises(ConfigError, match="async def"):
         anyio.run(async_view)
     with memory_broker() as broker, app.use(broker.client), pytest.raises(ConfigError, match="test broker"):
+        site("/")
+    monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda _name: True))
+    with pytest.raises(ConfigError, match="gevent"):
         site("/")
 
 

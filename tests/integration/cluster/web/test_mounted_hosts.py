@@ -39,7 +39,8 @@ from django.core import asgi, wsgi
 from django.urls import include, path
 
 settings.configure(
-    SECRET_KEY="test", ALLOWED_HOSTS=["127.0.0.1"], ROOT_URLCONF="urls", INSTALLED_APPS=["tq.contrib.django"],
+    SECRET_KEY="test", ALLOWED_HOSTS=["127.0.0.1"], ROOT_URLCONF="urls",
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "tq.contrib.django"],
     TASKS={"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"edition": 2027}}},
     MIDDLEWARE=[
         "django.middleware.cache.UpdateCacheMiddleware", "django.middleware.security.SecurityMiddleware",

@@ -78,9 +78,9 @@ def test_rerun_is_offered_only_before_compensated_steps() -> None:
     [
         ([["t1"]], [("send", False)]),
         ([["t1"], ["t2"]], [("send", False), ("send", False)]),
-        ([["t1"], ["t1"], ["t1"]], [("send", True), ("wait for send", False), ("wait for send", False)]),
-        ([["t1", "t2"], ["t2"]], [("send", False), ("wait for send", False)]),
-        ([["t1"], ["t2"], ["t1", "t2"]], [("send", False), ("send", False), ("wait for send", False)]),
+        ([["t1"], ["t1"], ["t1"]], [("send", True), ("send (wait)", False), ("send (wait)", False)]),
+        ([["t1", "t2"], ["t2"]], [("send", False), ("send (wait)", False)]),
+        ([["t1"], ["t2"], ["t1", "t2"]], [("send", False), ("send", False), ("send (wait)", False)]),
     ],
 )
 def test_wait_for_a_child_does_not_look_like_a_second_run(

@@ -105,4 +105,4 @@ def test_metrics_and_backlog_trend() -> None:
 
 def test_totals_cover_the_time_since_the_start_and_the_current_interval() -> None:
     history = attrs.evolve(HISTORY, submitted=(None, None, 30, 0, None, 10), completed=(None, None, 28, 2, None, 7))
-    assert compute_totals(history) == Totals(submitted=40, completed=37, period_s=40.0)
+    assert compute_totals(history) == Totals(submitted=40, completed=37, period_s=60)
