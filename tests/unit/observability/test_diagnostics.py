@@ -189,3 +189,23 @@ def test_worker_with_a_blocked_event_loop_is_an_urgent_problem() -> None:
     (problem,) = list_problems(HEALTHY_STATUS, (), [worker], ())
     assert (problem.code, problem.about) == ("blocked", "w1")
     assert "asyncio" in problem.text
+
+
+@pytest.mark.parametrize(
+    ("other", "orders", "settings", "is_named"),
+    [
+        ({}, [("bulk", "mail")], {}, True),
+        ({"pending": {}}, [("bulk", "mail")], {}, False),
+        ({"blocked": 7}, [("bulk", "mail")], {}, False),
+        ({"settings": QueueSettings(paused=QueuePause("ann", 5.0))}, [("bulk", "mail")], {}, False),
+        ({}, [("mail", "bulk")], {}, False),
+        ({}, [("bulk", "mail"), ("mail",)], {}, False),
+        ({}, [("bulk", "mail")], {"wait_max": 60}, False),
+    ],
+)
+def test_starving_queue_names_the_busy_queues_that_its_workers_prefer(other, orders, settings, is_named) -> None:
+    mail = attrs.evolve(MAIL, oldest_ready_age=301.0, settings=QueueSettings(**settings))
+    workers = [attrs.evolve(WORKER, queues=order) for order in orders]
+    problems = list_problems(HEALTHY_STATUS, [mail, attrs.evolve(MAIL, name="bulk", **other)], workers)
+    (problem,) = [problem for problem in problems if problem.code == "behind"]
+    assert ("bulk" in problem.text, "--max-wait" in problem.text) == (is_named, is_named)

@@ -4,18 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from tq.app.definition import Definition
 from tq.app.embedded.app_state import EmbeddingState
+from tq.app.interfaces import ClientMethod
 from tq.app.task import AsyncTask, Task
 from tq.client.sync_client import Client
 from tq.net.options import Pins
 from tq.worker.handlers import Handlers
 
+if TYPE_CHECKING:
+    from tq.observability.node_diagnostics import Problem
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
 # Each framework has its own types for the arguments, so narrower ones would reject some of their applications.
 WsgiApplication: TypeAlias = Callable[[Any, Any], Iterable[bytes]]
 AsgiApplication: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
+
+
+class OutboxRelay(Protocol):
+    """The part of ``WorkerRelay`` that embedded mode uses. Integrations build on apps, so it cannot be imported."""
+
+    def start(self) -> object: ...
+    def close(self) -> None: ...
+    def find_problems(self) -> Iterable[Problem]: ...
 
 
 class EmbeddableApp(Protocol):
@@ -38,6 +53,7 @@ class EmbeddableApp(Protocol):
     def definitions(self) -> Mapping[str, Definition]: ...
     @property
     def handlers(self) -> Handlers: ...
+    async def acall(self, method: ClientMethod[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     def close(self) -> None: ...
     def _import_for_embedding(self) -> str | None: ...
     def _has_own_outbox(self) -> bool: ...

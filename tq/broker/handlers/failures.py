@@ -1,4 +1,4 @@
-"""The handler for FAILURES, which groups failed tasks by their error. The result is cached for a few seconds."""
+"""The handler for FAILURES, which groups failed tasks by their error. A costly result is cached for a few seconds."""
 
 from __future__ import annotations
 
@@ -40,15 +40,18 @@ class FailureHandlers:
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
         """Send the failed tasks, grouped by error, for the queues that the caller's API key may see.
 
-        Finding them is expensive, so the result is cached for ``CACHE_MS``, and the search yields regularly to let
-        other clients be served.
+        A long search yields regularly to let other clients be served, and its result is cached for ``CACHE_MS``. A
+        short one is repeated, so that a small queue or a test sees its latest failures.
         """
         if self._cached_search is None or self._clock.monotonic_ms() >= self._cache_expires_ms:
             # Reuse what the previous search read about each task, so that unchanged tasks are not read again.
             known_failures = {} if self._cached_search is None else self._cached_search.next_cache
             search = FailureSearch(known_failures)
-            yield from search.run(self._replica.txn)
-            self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
+            cache_ms = 0
+            for _ in search.run(self._replica.txn):
+                cache_ms = CACHE_MS
+                yield
+            self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + cache_ms
         visible = requester.principal.queues
         # Each row shows a trend, for which failures are counted in time buckets of `STEP_MS`.
         current_bucket = self._clock.wall_ms() // STEP_MS

@@ -115,6 +115,7 @@ class _Pause:
 class _Settings:
     paused: _Pause | None
     max_length: int | None
+    wait_max: float | None = None  # It changes only the text of a problem, which the metric omits.
 
 
 @attrs.frozen

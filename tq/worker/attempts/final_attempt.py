@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from tq.protocol.outcomes import FailureBody
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.context import is_last_attempt
@@ -23,3 +25,8 @@ def describe_death(attempt: RunningAttempt, failure: FailureBody | None = None) 
     if not is_dead:
         return {}
     return {"state": "dead", "hint": f"the task is dead and will not be retried. See `tq explain {attempt.context.id}`"}
+
+
+def is_death(fields: Mapping[str, object]) -> bool:
+    """Return whether a log line has the fields of ``describe_death``."""
+    return fields.get("state") == "dead"

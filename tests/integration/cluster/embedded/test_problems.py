@@ -1,0 +1,109 @@
+"""Problems reach an embedded application's log and ``problems()``, whichever kind of worker runs its tasks."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from tests.integration.cluster.embedded import dying_tasks
+from tests.integration.cluster.embedded.queues import WAIT_S, until
+from tq import App
+from tq.app.embedded import problem_watch
+from tq.bench.processes import TQ_COMMAND
+from tq.contrib.outbox import create_tables, outbox
+
+# For each way to die: whether the worker sees the death, and therefore warns about it immediately.
+DEATHS = {
+    "exception": True,
+    "fatal": True,
+    "timeout": True,
+    "deadline-while-running": True,
+    "unmet": True,
+    "futile": True,
+    "member": True,
+    "deadline-while-pending": False,
+    "deadline-while-suspended": False,
+    "poison": False,
+    "failed-promise": False,
+}
+
+
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(problem_watch, "FIRST_CHECK_S", 0.3)
+    monkeypatch.setattr(problem_watch, "CHECK_S", 0.3)
+
+
+def list_warnings(caplog, logger):
+    return [each.getMessage() for each in caplog.records if each.name == logger and each.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("separate", marks=pytest.mark.release)])
+def test_every_death_is_reported(sandbox, tmp_path, monkeypatch, caplog, kind):
+    monkeypatch.setenv("TQ_LEASES__CRASHES_MAX", "1")
+    app, address = dying_tasks.app, f"embedded:{tmp_path}/queue"
+    arguments = ["worker", dying_tasks.__name__, "--brokers", address, "--concurrency", "12", "--log-level", "warning"]
+    worker = sandbox.process("worker", [*TQ_COMMAND, *arguments])
+
+    def find_reported(lines, template):
+        return {name for name in DEATHS if any(template.format(name) in line.replace("'", "") for line in lines)}
+
+    def list_workers_deaths():
+        lines = list_warnings(caplog, "tq.worker") if kind == "embedded" else worker.tail(1000).splitlines()
+        return [f"{line} " for line in lines if "state=dead" in line.replace("'", "")]
+
+    queue = app.embedded(tmp_path / "queue", concurrency=12 if kind == "embedded" else 0).start()
+    try:
+        if kind == "separate":
+            worker.start()
+        until(app.client.workers)
+        dying_tasks.submit_all()
+        until(lambda: find_reported(list_warnings(caplog, "tq.problems"), "--type {} ") == set(DEATHS))
+        immediate = {name for name, is_seen in DEATHS.items() if is_seen}
+        until(lambda: find_reported(list_workers_deaths(), "type={} ") >= immediate)
+        problems = [problem for problem in queue.problems() if problem.code == "dead"]
+        assert find_reported([problem.command for problem in problems], "--type {} ") == set(DEATHS)
+        assert all(address in line for line in list_warnings(caplog, "tq.problems") if "`tq " in line)
+        if kind == "separate":
+            worker.stop()
+    finally:
+        queue.stop()
+
+
+def test_full_disk_and_stalled_outbox_are_problems_but_the_process_is_healthy(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("TQ_LIMITS__DISK_FREE_MIN_BYTES", str(shutil.disk_usage(tmp_path).total))
+    app, url = App(edition=2027), f"sqlite:///{tmp_path}/shop.db"
+    ping = app.task(name="ping")(lambda: None)
+    create_tables(url)
+    queue = app.embedded(tmp_path / "queue", outbox=url)
+    with queue, closing(sqlite3.connect(tmp_path / "shop.db", timeout=WAIT_S)) as database:
+        until(lambda: list_warnings(caplog, "tq.problems"))
+        with database, outbox(database):
+            ping.submit()
+            database.execute("UPDATE tq_outbox SET created_ms = created_ms - 120000")
+        until(lambda: {problem.code for problem in queue.problems()} == {"disk", "outbox_stalled"})
+        assert queue.health_problem() is None
+    assert len(list_warnings(caplog, "tq.problems")) == 1
+
+
+def test_only_one_user_of_a_queue_logs_and_another_takes_over(tmp_path, caplog):
+    first, second = App().embedded(tmp_path, concurrency=0), App().embedded(tmp_path, concurrency=0)
+    app = App(edition=2027)
+    with app.embedded(tmp_path, concurrency=0):
+        try:
+            first.start()
+            app.client.submit("stranded", b"")
+            until(lambda: list_warnings(caplog, "tq.problems"))
+            second.start()
+            app.client.submit("late", b"", deadline=0.01)
+            until(lambda: len(list_warnings(caplog, "tq.problems")) == 2)
+            first.stop()
+            until(lambda: len(list_warnings(caplog, "tq.problems")) == 4)
+        finally:
+            first.stop()
+            second.stop()
+    assert len(list_warnings(caplog, "tq.problems")) == 4
