@@ -30,7 +30,7 @@ QUEUE = "embedded:/srv/queue"
         ("tq --version", None),
         ("tq list --brokers=other:7379", None),
         ("tq.current()", None),
-        ("pip install tq", None),
+        ("python -m tq list", None),
     ],
 )
 def test_command_receives_the_address_once(suggestion, expected):
