@@ -1,4 +1,4 @@
-"""The handler for FAILURES, which groups failed tasks by their error. A costly result is cached for a few seconds."""
+"""The handler for FAILURES, which groups failed tasks by their error. The result is cached for a few seconds."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from tq.statemachine.views.failures import STEP_MS, FailureGroup, FailureSearch
 from tq.system import Clock
 
 CACHE_MS: Final = 5_000
+IMMEDIATE_REFRESH_TASKS_MAX: Final = 200
+"""A search of this many tasks is cheap enough to repeat after any change, so a small queue or a test sees no delay."""
 TREND_BUCKETS: Final = 12
 """The number of time buckets in each row's trend. Together they cover the last hour."""
 
@@ -27,7 +29,7 @@ class FailureHandlers:
         self._replica = replica
         self._clock = clock
         self._cached_search: FailureSearch | None = None
-        self._cache_expires_ms = 0
+        self._cache_expires_ms = self._cached_index = 0
 
     @handles(m.Failures)
     def list_failures(self, requester: Requester, message: m.Failures) -> None:
@@ -40,18 +42,16 @@ class FailureHandlers:
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
         """Send the failed tasks, grouped by error, for the queues that the caller's API key may see.
 
-        A long search yields regularly to let other clients be served, and its result is cached for ``CACHE_MS``. A
-        short one is repeated, so that a small queue or a test sees its latest failures.
+        Finding them is expensive, so the result is cached, and the search yields regularly to let other clients be
+        served.
         """
-        if self._cached_search is None or self._clock.monotonic_ms() >= self._cache_expires_ms:
+        if self._cached_search is None or self._is_outdated(self._cached_search):
             # Reuse what the previous search read about each task, so that unchanged tasks are not read again.
             known_failures = {} if self._cached_search is None else self._cached_search.next_cache
-            search = FailureSearch(known_failures)
-            cache_ms = 0
-            for _ in search.run(self._replica.txn):
-                cache_ms = CACHE_MS
-                yield
-            self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + cache_ms
+            search, index = FailureSearch(known_failures), self._replica.applied_index
+            yield from search.run(self._replica.txn)
+            self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
+            self._cached_index = index
         visible = requester.principal.queues
         # Each row shows a trend, for which failures are counted in time buckets of `STEP_MS`.
         current_bucket = self._clock.wall_ms() // STEP_MS
@@ -64,6 +64,11 @@ class FailureHandlers:
         ]
         rows.sort(key=lambda row: (-row["dead"], -row["retrying"], row["queue"], row["type"]))
         requester.send(m.FailuresReply(message.rid, self._replica.applied_index, rows, self._cached_search.is_complete))
+
+    def _is_outdated(self, search: FailureSearch) -> bool:
+        is_cheap = len(search.next_cache) <= IMMEDIATE_REFRESH_TASKS_MAX
+        has_changed = self._cached_index < self._replica.applied_index
+        return (is_cheap and has_changed) or self._clock.monotonic_ms() >= self._cache_expires_ms
 
 
 def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures, has_key_filter: bool) -> dict[str, Any]:
