@@ -28,6 +28,7 @@ REAL_TIME = [
     "tests/tools/storm/*",
     "tests/tools/torture/*",
     "tests/system/powerloss/*",
+    "tests/integration/upgrade/embedded_host.py",
 ]  # real processes
 REAL_THREADS = [
     "tests/unit/client/sync_support.py",  # Polls, with a timeout, for a thread of the client.

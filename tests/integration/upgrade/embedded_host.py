@@ -4,7 +4,7 @@ It submits the order NAME. Once ``NAME.stop`` exists, it prints the results of t
 """
 
 import sys
-import threading
+import time
 from pathlib import Path
 
 from tq import App, step
@@ -15,7 +15,7 @@ app = App(edition=2027)
 
 def wait_for(name: str) -> None:
     while not Path(name).exists():
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
 
 
 def record(order: str, effect: str) -> None:
