@@ -5,15 +5,19 @@ from __future__ import annotations
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command
 from tq.util.submission_log import get_submission_logger
+from tq.util.suggested_commands import address_command
 
 
-def warn_shared_keys(count: int, example: str = "") -> None:
+def warn_shared_keys(count: int, address: str | None, example: str = "") -> None:
     """Log that ``count`` retried tasks now share their key. ``example`` is the ID of one of them, if it is known."""
+    suggestion = (
+        command("tq explain {}", example) if count == 1 and example else "tq list --state live --unique-key held"
+    )
     get_submission_logger("tq.client").warning(
         "tq: retried %s whose unique key another unfinished task holds. Both tasks now run, and a signal to the key "
         "reaches only one. If that is not intended, cancel one of them. `%s` shows them.",
         pluralize(count, "task"),
-        command("tq explain {}", example) if count == 1 and example else "tq list --state live --unique-key held",
+        address_command(suggestion, address),
     )
 
 
