@@ -60,7 +60,7 @@ class BriefConnections:
         Raises:
             BrokerUnavailable: No broker is reachable, or the leader is silent.
         """
-        outcome: T | Exception = BrokerUnavailable(
+        outcome: T | TqError = BrokerUnavailable(
             f"the broker did not respond within {SILENCE_S} seconds. It may be starting, overloaded or frozen"
         )
         async with self._create_client(user, address) as client, anyio.create_task_group() as tasks:
@@ -68,11 +68,11 @@ class BriefConnections:
             tasks.start_soon(_extend_while_leader_responds, client, tasks.cancel_scope)
             try:
                 outcome = await work(client, await self._connect(client))
-            except Exception as error:  # noqa: BLE001 - it is raised below, where no exception group wraps it
+            except TqError as error:  # It is raised below, where no exception group wraps it.
                 outcome = error
             tasks.cancel_scope.cancel()
         self._outage = (self._clock.monotonic_s(), outcome.message) if isinstance(outcome, BrokerUnavailable) else None
-        if isinstance(outcome, Exception):
+        if isinstance(outcome, TqError):
             raise outcome
         return outcome
 
