@@ -524,7 +524,7 @@ def test_uninstalled_pending_snapshot_is_reported():
 
 @pytest.mark.parametrize(
     ("keep_bytes", "spared", "is_retained"),
-    [(20_000, None, True), (0, None, False), (1 << 30, 20_000, True), (1 << 30, 0, False)],
+    [(20_000, None, True), (0, None, False), (1 << 30, 40_000, True), (1 << 30, 0, False)],
 )
 def test_log_is_retained_for_unavailable_members(keep_bytes, spared, is_retained):
     """Retention is limited by the configuration and by free disk space."""

@@ -79,7 +79,7 @@ DESCRIPTIONS = {
     "raft.base_index": "start of the retained log",
     "raft.journal_bytes": "size of the log",
     "raft.journal_segments": "number of log segment files",
-    "raft.journal_tail_bytes": "space used in the newest segment",
+    "raft.journal_tail_bytes": "size of the recent entries that are cached in memory",
     "raft.sync_mode": "where the log is synced: inline or on a thread",
     "raft.syncs": "log syncs",
     "raft.sync_last_ms": "duration of the last sync",

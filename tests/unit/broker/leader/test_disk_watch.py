@@ -91,13 +91,13 @@ def test_log_retention_is_limited_to_the_space_above_the_watermark():
     watch = DiskWatch(disk, clock, 1_000, Use(log=300))
     for free, retained in (
         (1_000 + TIGHT_BYTES, None),
-        (999 + TIGHT_BYTES, TIGHT_BYTES - 1),
-        (1_001, 1),
-        (999, 0),
+        (999 + TIGHT_BYTES, TIGHT_BYTES + 299),
+        (1_001, 301),
+        (999, 299),
         (1, 0),
     ):
         measure(watch, clock, disk, free)
-        assert watch.log_bytes_max == retained
+        assert watch.log_space_bytes == retained
 
 
 def test_log_needs_real_disk_space():

@@ -200,6 +200,16 @@ def test_small_entries_are_evicted_by_their_number(monkeypatch):
     assert stored(journal) == expected(2, 11)
 
 
+@pytest.mark.parametrize(("free_segments", "kept"), [(20, 12), (2, 7), (0, 6), (-12, 1)])
+def test_compaction_on_a_full_disk_counts_the_space_that_it_frees(free_segments, kept):
+    journal = open_test_journal(SimDisk(), segment_bytes=1)
+    for _ in range(12):
+        fill(journal, 1)
+    size, count = journal.statistics().bytes, journal.statistics().segments
+    journal.compact(journal.durable_index, 1 << 30, size + free_segments * size // count)
+    assert abs(journal.statistics().segments - kept) <= 1
+
+
 def test_unsynced_entries_stay_in_memory():
     journal = open_test_journal(SimDisk(), tail_bytes=10)
     fill(journal, 20, synced=False)
