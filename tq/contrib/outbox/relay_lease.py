@@ -30,6 +30,7 @@ class Lease:
     """
 
     def __init__(self, database: Database, name: str) -> None:
+        self._database = database
         self._run = database.run
         self._name = name
         self._clock = RealClock()
@@ -73,10 +74,10 @@ class Lease:
             now_ms,
             now_ms + 2 * LEASE_MS,
         )
-        holders = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
-        if _LEASE_ROW not in holders:
+        if _LEASE_ROW not in (holders := self._read_holders()):
             self._insert(_LEASE_ROW, now_ms + LEASE_MS)
-        self.is_held = holders.get(_LEASE_ROW, self._name) == self._name
+            holders = self._read_holders()
+        self.is_held = holders.get(_LEASE_ROW) == self._name
         if not self.is_held:
             return False
         if not was_held:
@@ -138,5 +139,11 @@ class Lease:
         """Set the expiry time of the lease (the row with ID 1), provided that this relay still holds it."""
         self._run("UPDATE tq_outbox_relay SET until_ms = ? WHERE id = 1 AND holder = ?", until_ms, self._name)
 
+    def _read_holders(self) -> dict[int, str]:
+        return dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
+
     def _insert(self, row: int, until_ms: int) -> None:
-        self._run("INSERT INTO tq_outbox_relay (id, holder, until_ms) VALUES (?, ?, ?)", row, self._name, until_ms)
+        statement = "INSERT INTO tq_outbox_relay (id, holder, until_ms) VALUES (?, ?, ?)"
+        if self._database.is_postgresql:  # Unlike in SQLite, an update of no rows has not locked out other relays.
+            statement += " ON CONFLICT DO NOTHING"
+        self._run(statement, row, self._name, until_ms)

@@ -23,6 +23,8 @@ from tests.support.postgresql import Server, pgbouncer, postgresql
 from tq import AsyncClient, Client
 from tq.bench.processes import Process
 from tq.contrib.outbox import Relay, create_tables, outbox
+from tq.contrib.outbox.relay_lease import Lease
+from tq.contrib.outbox.tables import open_database
 from tq.testing import memory_broker
 
 SETTINGS = """
@@ -202,6 +204,23 @@ def test_tables_can_be_created_concurrently(shop: Shop) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(create_tables, [shop.url()] * 8))
     assert shop.query("SELECT COUNT(*) FROM tq_outbox") == [0]
+
+
+def test_first_two_relays_can_request_the_lease_together(shop: Shop) -> None:
+    create_tables(shop.url())
+    with closing(open_database(shop.url())) as first, closing(open_database(shop.url())) as second:
+
+        def acquire_second() -> bool:
+            with second.transaction():
+                return Lease(second, "second").acquire()
+
+        with ThreadPoolExecutor(1) as pool:
+            with first.transaction():
+                assert Lease(first, "first").acquire()
+                loser = pool.submit(acquire_second)
+                while not (loser.done() or shop.query("SELECT 1 FROM pg_locks WHERE NOT granted")):
+                    pass  # The second insertion is about to wait for this transaction.
+            assert loser.result() is False
 
 
 def test_database_without_an_encoding(server: Server) -> None:
