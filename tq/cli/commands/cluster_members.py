@@ -217,7 +217,7 @@ class MembershipCommand:
                 NEW_NODE_TIMEOUT_S if all_were_tried else REACHABILITY_TIMEOUT_S
             )
             running = {node["id"] for node in nodes if not is_down(node)}.union(find_corrupt_nodes(status))
-            if has_timed_out or running >= set(self.nodes):
+            if has_timed_out or running - _list_unreported(status) >= set(self.nodes):
                 return status
             self._env.sleep(POLL_INTERVAL_S)
 
@@ -366,6 +366,13 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
                 f"({format_reason(node['reason'])}). Start its broker. If the broker is running, its log shows why it "
                 "cannot connect. Nothing was changed"
             )
+
+
+def _list_unreported(status: ClusterStatus) -> set[str]:
+    """Return the corrupt nodes whose report has reached a follower, but not yet the leader, which plans the repair."""
+    leader = find_leader(status["nodes"])
+    reported = None if leader is None else leader.get("corrupt_nodes")
+    return set() if reported is None else find_corrupt_nodes(status).keys() - reported.keys()
 
 
 def _fail_unreported(name: str) -> NoReturn:

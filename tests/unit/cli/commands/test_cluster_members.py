@@ -219,6 +219,18 @@ def test_repair_does_not_report_the_expected_rejection_of_the_old_directory() ->
     assert rejection not in result.stderr
 
 
+def test_repair_waits_until_the_leader_has_the_report() -> None:
+    class LateReport(Cluster):
+        def pause(self, seconds: float) -> None:
+            super().pause(seconds)
+            self.fields, self.emptied = ({}, []) if self.requests else ({"a": {"role": "leader"} | report}, ["b"])
+
+    cluster, report = LateReport(), {"corrupt_nodes": {"b": "wrong checksum"}}
+    cluster.fields = {"a": {"role": "leader", "corrupt_nodes": {}}, "c": report}
+    result = cluster.run("add", "b", "--yes")
+    assert (result.exit_code, cluster.requests) == (0, ["b"]), result.stderr
+
+
 DOWN = {"reachable": False, "reason": "the peer has a different cluster secret"}
 
 
