@@ -28,6 +28,8 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import IO, Any, Self
 
+import psutil
+
 from tq import portability
 from tq.bench.environment import without_deployment
 from tq.system import RealRandom
@@ -69,7 +71,7 @@ class Process:
         self._folder = folder
         self.environ = {**os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})}
         self._process: subprocess.Popen[bytes] | None = None
-        self._paused = False
+        self._paused = self._is_group_killed = False
 
     @property
     def pid(self) -> int:
@@ -89,7 +91,7 @@ class Process:
         assert not self.alive, f"{self.name} is already running"
         with self.log.open("ab") as log, defer_signals():
             self._process = spawn(self.argv, self._folder, self.environ, log)
-        self._paused = False
+        self._paused = self._is_group_killed = False
         self.starts += 1
 
     def kill(self) -> None:
@@ -131,9 +133,12 @@ class Process:
 
     def kill_group(self) -> None:
         """Kill the process and all its children."""
-        if self._process is None:
+        if self._process is None or self._is_group_killed:
             return
-        portability.kill_process_group(self._process.pid)
+        # An ID is reused only when its group is empty, so a new process with this one leads an unrelated group.
+        if self.alive or not psutil.pid_exists(self.pid):
+            portability.kill_process_group(self.pid)
+        self._is_group_killed = True
         self._process.wait(EXIT_SECONDS_MAX)
 
     def last_line(self) -> str:

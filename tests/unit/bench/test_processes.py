@@ -137,3 +137,14 @@ def test_sigterm_cleans_up_the_sandbox() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.stdout == "False\n", done.stderr
+
+
+def test_group_with_a_reused_id_is_not_killed(monkeypatch) -> None:
+    with Sandbox() as sandbox:
+        finished, unrelated = sandbox.process("finished", ["true"]), sandbox.process("unrelated", WAIT)
+        finished.start()
+        finished.wait(60)
+        unrelated.start()
+        monkeypatch.setattr(finished._process, "pid", unrelated.pid)
+        finished.kill_group()
+        assert unrelated.stop() == -signal.SIGTERM
