@@ -89,6 +89,8 @@ class Oracle:
         history.failed = history.failed | self._parents_with_held_keys()
         for evaluation in history.evaluations():
             self._due_handlers |= history.handlers & evaluation.reached.keys()
+        # A handler that a cancellation has interrupted is resumed, even if another cancellation had caused it.
+        self._due_handlers |= history.handlers & {run.call.name for run in history.runs if run.is_disturbed}
         history.failed = {
             name
             for name in history.failed

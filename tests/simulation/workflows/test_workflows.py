@@ -42,6 +42,10 @@ def test_rare_cases(seed):
     check(seed, generate_basic)
 
 
+def test_retry_resumes_a_handler_that_one_cancellation_started_and_another_interrupted():
+    check(396971)
+
+
 @pytest.mark.parametrize(
     ("policy", "result"), [("stop", Outcome.FAILED), ("skip", "c([b])"), ("keep", "c([error, b])")]
 )
