@@ -87,7 +87,8 @@ def check_states(states: Sequence[object]) -> list[str]:
     return [state for state in HOOK_STATES if state in states]
 
 
-@lru_cache(maxsize=limits.SESSION_TYPES_MAX)  # Every worker of a fleet declares the same hooks.
+# Every worker of a fleet declares the same hooks, and neither a worker nor its cluster can have more than this.
+@lru_cache(maxsize=min(limits.SESSION_TYPES_MAX, limits.HOOKS_MAX))
 def check_template(template: bytes) -> Spec:
     """Parse a hook's encoded task. Raises a ``TqError`` if it is invalid, or has an option that could drop a hook."""
     if len(template) > limits.HOOK_TASK_BYTES_MAX:
