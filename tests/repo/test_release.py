@@ -29,7 +29,7 @@ def test_release_pages_match_the_version_and_formats() -> None:
     pages = sorted(RELEASES.glob("[0-9]*.md"), key=lambda page: [*map(int, page.stem.split("."))], reverse=True)
     for page in pages:
         assert page.read_text("utf-8").startswith(f"# {page.stem} - ")
-    rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (RELEASES / "compatibility.md").read_text("utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\| (\d\S*) \|[^|]+\|(.*)\|$", (RELEASES / "compatibility.md").read_text("utf-8"), re.MULTILINE)
     earlier = re.findall(r"^## (\S+) - ", (RELEASES / "earlier.md").read_text("utf-8"), re.MULTILINE)
     assert [release for release, _formats in rows] == [page.stem for page in pages] + earlier
     release, formats = rows[0]

@@ -31,7 +31,7 @@ COMPARISONS = (
     Comparison("Durable steps per second", ("peers with steps",), "Throughput"),
     Comparison("Submission rate, 64 callers", QUEUES, "64 submitters"),
     Comparison("Submission rate, one caller", QUEUES, "Submissions"),
-    Comparison("Start latency (lower is better)", QUEUES, "Start latency, random arrivals", is_lower_better=True),
+    Comparison("Start speed (1 ÷ latency)", QUEUES, "Start latency, random arrivals", is_lower_better=True),
 )
 
 
@@ -52,7 +52,10 @@ def format_table(page: str) -> Iterator[str]:
 
 
 def compare(page: str, comparison: Comparison, cluster: str) -> str:
-    """Describe the ratio to the best other system. tq leads or trails only if it did so in every round."""
+    """Describe the ratio to the best other system, so that higher is always better.
+
+    tq leads or trails only if it did so in every round.
+    """
     prefix = f"tq, {cluster.lower()} ÷ "
     ratios = [
         (*map(float, match.groups()), row.removeprefix(prefix).partition(",")[0])
@@ -64,7 +67,7 @@ def compare(page: str, comparison: Comparison, cluster: str) -> str:
         return "Not compared"
     median, low, high, peer = max(ratios) if comparison.is_lower_better else min(ratios)
     verdict = "Level" if low <= 1 <= high else "Leads" if (median < 1) == comparison.is_lower_better else "Trails"
-    return f"{verdict}: {median:.2f} × {peer}"
+    return f"{verdict}: {1 / median if comparison.is_lower_better else median:.2f} × {peer}"
 
 
 def read_cells(page: str, section: str) -> dict[tuple[str, str], str]:
