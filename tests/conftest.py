@@ -22,7 +22,6 @@ from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 from tq.client import notices
 
 FIRST_MODULES = (
-    "tests/integration/cluster/frameworks/test_django_guide.py",
     "tests/integration/upgrade/test_upgrade_guide.py",
     "tests/integration/cluster/tools/test_torture.py",
     "tests/simulation/cluster/test_cluster_random.py",

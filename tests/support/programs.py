@@ -12,7 +12,7 @@ import pytest
 def program(*names: str) -> str:
     """Return the path of the first installed program.
 
-    If none is installed, skip the test. In CI, fail it instead, because ``.ci/run`` installs them all.
+    If none is installed, skip the test. In CI, fail it instead, because ``.ci/run`` installs all that it needs.
     """
     path = next(filter(None, map(shutil.which, names)), None)
     if path is None:
