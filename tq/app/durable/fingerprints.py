@@ -31,7 +31,7 @@ from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, encode_coercing, standardize
 from tq.app.serialization.custom_codecs import guarded, is_default, may_differ_from_key_form
 from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, force_options
-from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.app.serialization.set_order import ModelCache, SetOrder, ordering_sets
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
 from tq.worker.durable.branches import unrecorded_clock
@@ -157,10 +157,11 @@ def _with_sorted(compute: Callable[[_Hasher], Fingerprint]) -> Fingerprint:
     def recompute() -> Fingerprint:
         return compute(_Hasher(reuses_payloads=False))
 
-    with unrecorded_clock():
+    cache = ModelCache()
+    with ordering_sets(SetOrder.UNCHANGED, cache), unrecorded_clock():
         unsorted = recompute()  # A payload with an idempotency key is already sorted.
     return unsorted._replace(
-        sorted=compute_sorted(recompute, lambda each: each.encoded if each.is_repeatable else each.values)
+        sorted=compute_sorted(recompute, lambda each: each.encoded if each.is_repeatable else each.values, cache)
     )
 
 
