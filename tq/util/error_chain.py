@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 
-def find_cause_ids(error: BaseException, *, includes_contexts: bool = True) -> set[int]:
+def find_cause_ids(
+    error: BaseException, *, includes_contexts: bool = True, includes_suppressed: bool = False
+) -> set[int]:
     """Return the ``id`` of an error, and of its causes, contexts and group members at any depth.
 
     Without ``includes_contexts``, an error that was merely being handled when another was raised does not count.
+    With ``includes_suppressed``, it counts even after ``raise ... from None``.
     """
     to_visit: list[BaseException | None] = [error]
     ids: set[int] = set()
@@ -16,7 +19,7 @@ def find_cause_ids(error: BaseException, *, includes_contexts: bool = True) -> s
             continue
         ids.add(id(current))
         to_visit.append(current.__cause__)
-        if includes_contexts and not current.__suppress_context__:
+        if includes_contexts and (includes_suppressed or not current.__suppress_context__):
             to_visit.append(current.__context__)
         if isinstance(current, BaseExceptionGroup):
             to_visit += current.exceptions

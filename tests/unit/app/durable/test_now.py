@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from tq import (
     App,
     ClientMiddleware,
+    Fatal,
     Middleware,
     Retry,
     Snooze,
@@ -32,6 +34,9 @@ from tq import (
     step,
 )
 from tq.testing import inline, memory_broker
+from tq.util.warn_once import OnceLogger
+from tq.worker.durable import mistakes
+from tq.worker.durable.step_log import StepLog
 
 START = datetime(2031, 5, 1, tzinfo=UTC)
 YEAR = timedelta(days=365)
@@ -568,3 +573,117 @@ def test_model_that_reads_the_clock_is_the_same_in_each_replay(source: str) -> N
             )
         handle.result(timeout=600)
     assert offers == offers[:1] * 3
+
+
+class Decision(BaseModel):
+    expires: Annotated[datetime, AfterValidator(require_future)]
+    at: datetime = Field(default_factory=now)
+
+
+@pytest.fixture
+def ticking_clock(monkeypatch) -> None:
+    """Make unrecorded readings differ from each other and from a record's time, which virtual time would hide."""
+    ticks, read = itertools.count(1), StepLog.read_clock_ms
+    monkeypatch.setattr(StepLog, "read_clock_ms", lambda self: read(self) + next(ticks))
+
+
+@pytest.mark.usefixtures("ticking_clock")
+@pytest.mark.parametrize(
+    ("source", "is_async"),
+    [*itertools.product(["untyped handle", "typed handle", "first", "signal"], [False, True])],
+)
+def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_async: bool) -> None:
+    app, times = App(edition=2027), []
+    promise, signal = app.promise("decision", Decision), app.signal("decided", Decision)
+    record = step(lambda at: None, name="record")
+
+    def handle_of(id: str):
+        return promise.handle(key="k") if source == "typed handle" else app.handle(id)
+
+    def job(id: str) -> None:
+        wait = {"signal": signal.receive, "first": lambda: first(handle_of(id), 600)[1]}
+        times.append(wait.get(source, handle_of(id).result)().at)
+        record(times[-1])
+        sleep(60)
+        sleep(60)
+
+    async def ajob(id: str) -> None:
+        if source == "first":
+            decision = (await first(handle_of(id), 600))[1]
+        else:
+            decision = await (signal.areceive() if source == "signal" else handle_of(id).aresult())
+        times.append(decision.at)
+        await sleep(60)
+        await sleep(60)
+
+    task = app.durable_task(name="job")(ajob if is_async else job)
+    answer = f'{{"expires":"{START + timedelta(seconds=30)}"}}'.encode()
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        id = promise.task(key="k").submit().id
+        broker.client.complete(id, answer, content_type="application/json")
+        handle = task.submit(id)
+        broker.client.signal(handle.id, "decided", answer, content_type="application/json")
+        handle.result(timeout=600)
+    assert times == times[:1] * 3
+
+
+def test_validator_rejects_a_result_that_is_read_too_late() -> None:
+    app, decisions = App(edition=2027), []
+    promise = app.promise("decision", Decision)
+
+    @app.durable_task(name="job")
+    def job(id: str) -> None:
+        sleep(60)
+        decisions.append(app.handle(id).result())
+
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        id = promise.task().submit().id
+        answer = f'{{"expires":"{START + timedelta(seconds=30)}"}}'.encode()
+        broker.client.complete(id, answer, content_type="application/json")
+        handle = job.submit(id)
+        broker.advance(70)
+        assert (decisions, handle.status().reason) == ([], "diverged")
+
+
+def raise_after_reading(ending: str, error: Exception) -> None:
+    now()
+    match ending:
+        case "retry after":
+            raise Retry.after(60)
+        case "from None":
+            raise TimeoutError from None
+        case "snooze":
+            raise Snooze(60) from error
+        case "from error":
+            raise Retry.after(60) from error
+        case "same error":
+            raise error
+        case "fatal":
+            raise Fatal("rejected")
+
+
+@pytest.mark.parametrize("ending", ["retry after", "from None", "snooze", "from error", "same error", "fatal", "none"])
+def test_reading_that_ends_a_steps_retries_is_reported_once(ending: str, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
+    app = App(edition=2027)
+
+    @step(name="send")
+    def send() -> None:
+        raise ConnectionError
+
+    @app.durable_task(name="job", retry=Retry(max_attempts=2))
+    def job() -> None:
+        try:
+            send()
+        except ConnectionError as error:
+            raise_after_reading(ending, error)
+        raise KeyError  # The handler has recovered.
+
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        job.submit_many([(), ()])
+        broker.advance(200)
+    reported = [record.args[:2] for record in caplog.records if record.name == "tq.app"]
+    assert reported == [("job", "send")] * (ending in ("retry after", "from None", "snooze"))

@@ -11,6 +11,7 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator, create_model
 from tests.support.set_values import NUMBERS, build_values
 from tq import App, Conflict, JsonCodec, Retry, current, group, sleep, step
 from tq.app.durable import sorted_keys
+from tq.app.durable.step_identity import StepIdentity
 from tq.app.identity import identify_value
 from tq.app.serialization import set_order
 from tq.app.serialization.set_order import SetOrder, ordering_sets
@@ -278,3 +279,33 @@ def test_agent_has_one_key():
     runs = pytest.importorskip("tq.contrib.pydantic_ai.runs")
     for words in (WORDS, WORDS[::-1]):
         assert runs.describe([set(words), Order(items=words)]) == [sorted(WORDS), {"items": sorted(WORDS)}]
+
+
+@pytest.mark.parametrize("items", [NUMBERS, WORDS], ids=["numbers", "strings"])
+def test_step_key_validates_and_copies_a_model_once(items):
+    work = []
+
+    class Counted(Order):
+        def model_post_init(self, _context) -> None:
+            work.append("validate")
+
+        def __copy__(self):
+            work.append("copy")
+            return super().__copy__()
+
+    order = Counted(items=items)
+    work.clear()
+
+    def save(order: Counted) -> None: ...
+
+    identity = StepIdentity(save, "save", None, b"", has_undo=False)
+    assert identity.keys_for((order,), {}, b"").sorted.is_main == (items is WORDS)
+    assert work == ["validate", "copy"]
+
+
+def test_model_that_changes_between_writes_is_not_taken_from_the_cache():
+    order, cache = Order(items={2, 1}), set_order.ModelCache()
+    with ordering_sets(SetOrder.REVERSED, cache):
+        before = identify_value(order).full
+        order.items = {3, 4}
+        assert (before, identify_value(order).full) == ({"items": [2, 1]}, {"items": [4, 3]})
