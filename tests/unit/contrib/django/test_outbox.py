@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -13,7 +14,7 @@ from django.db import connection, transaction
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES
-from tq import App, NotFound, group
+from tq import App, NotFound, first, group
 from tq.contrib.django import on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.models import OutboxRow
@@ -114,6 +115,27 @@ def test_ordered_task_that_bypasses_the_outbox_is_reported_once(broker: MemoryBr
     submit(ordered)
     (warning,) = caplog.messages
     assert plain.name in warning
+
+
+@pytest.mark.parametrize(
+    ("route", "is_durable"),
+    [("awaited", True), ("raced", True), *itertools.product(["returned", "submitted"], [False, True])],
+)
+def test_only_a_submission_that_can_join_a_transaction_is_reported(broker, caplog, route: str, is_durable) -> None:
+    own_app = App(edition=2027)
+    child = own_app.task(name=f"{route}.{is_durable}", order_key="ticket")(lambda: None)
+    routes = {
+        "awaited": lambda: child.task().result(),
+        "raced": lambda: first(child.task(), 60)[1],
+        "returned": lambda: child.task(),
+        "submitted": lambda: child.submit().id,
+    }
+    parent = (own_app.durable_task if is_durable else own_app.task)(name="parent")(routes[route])
+    broker.run(own_app)
+    parent.submit().result()
+    child.task().result()  # A caller outside a task cannot wait in a transaction either.
+    reported = [record.args[0] for record in caplog.records if record.name == "tq.client.outbox"]
+    assert reported == [child.name] * (route == "submitted")
 
 
 def test_rollback_discards_the_row(broker: MemoryBroker) -> None:
