@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import tq
-from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Retry, Unique, group
+from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Priority, Retry, Unique, group
 from tq.contrib.outbox import Relay, outbox, statements
 from tq.testing import inline, memory_broker
+from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 
 HOUR = 3_600
 app = App(edition=2027)
@@ -113,6 +114,25 @@ def test_original_submission_remains_a_duplicate(broker):
     assert handle.status().priority == 7
 
 
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_workflow_of_one_call_can_be_updated(broker, is_saved):
+    handle = note.options(delay=HOUR).task().submit()
+    assert (app.workflow(handle.id) if is_saved else handle).update(delay=0, priority=7) == "pending"
+    assert handle.status().priority == 7
+
+
+@pytest.mark.parametrize("edition", [2026, 2027])
+def test_update_to_the_default_priority_is_not_a_missing_option(edition):
+    own_app = App(edition=edition)
+    urgent = own_app.task(name="urgent", priority=Priority.HIGH)(lambda: None)
+    with memory_broker() as broker:
+        worker = broker.run(own_app)
+        handle = urgent.options(delay=HOUR).submit()
+        handle.update(delay=0, priority=Priority.NORMAL)
+        handle.result()
+        assert MISSING_OPTIONS_EVENT not in dict(worker.log_events)
+
+
 def started(task, *, then_kill=False):
     def prepare(broker):
         handle, worker = task.submit(), broker.worker(app)
@@ -136,6 +156,7 @@ REJECTED = {
     "waiting step": lambda broker: note.task().then(note).submit().steps[1],
     "workflow": lambda broker: note.task().then(note).submit(),
     "saved workflow": lambda broker: app.workflow(note.task().then(note).submit().id),
+    "call with an error handler": lambda broker: note.task().on_failure(note).submit(),
     "group": lambda broker: group([note.task()]).submit(),
     "group by ID": lambda broker: app.handle(group([note.task()]).submit().id),
 }

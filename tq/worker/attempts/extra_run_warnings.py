@@ -9,9 +9,11 @@ from tq.model.enums import CRON_HEADER
 from tq.model.manifest import Manifest
 from tq.model.named_limits import LimitKind
 from tq.model.task_spec import UNIQUE_RUNNING
+from tq.protocol import messages as m
 from tq.protocol.outcomes import FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import charges_of
+from tq.worker.attempts.outcomes import FATAL_REASON
 from tq.worker.attempts.type_warnings import TypeWarnings
 
 OVERRUN_MS: Final = 1_000  # A handler that can be interrupted normally stops within this time.
@@ -35,9 +37,14 @@ class ExtraRunWarnings:
 
     def __init__(self, manifest: Manifest, log_event: Callable[[str, dict[str, Any]], None]) -> None:
         self._concurrency_limits = {limit.name for limit in manifest.limits if limit.kind == LimitKind.CONCURRENCY}
+        # A worker's API key may not read schedules, so one that was created at run time counts as exclusive.
+        self._overlapping_schedules = {name for name, plan in manifest.schedules if plan.get("overlap") == "allow"}
         self._warn = TypeWarnings(EXTRA_RUN_HINTS, log_event).warn
+        # Only the broker has a queue's settings. These are the overruns that wait for them, as `(type, queue) -> ID`.
+        self._unchecked: dict[tuple[str, str], bytes] = {}
+        self.needs_queues = False  # Whether the worker should request the queues' settings.
 
-    def list_exclusions(self, attempt: RunningAttempt) -> list[str]:
+    def _list_exclusions(self, attempt: RunningAttempt) -> list[str]:
         """Return the keys, limits and schedules that keep other tasks from running alongside an attempt."""
         specs = [item.spec for item in attempt.items or [attempt] if item.spec is not None]
         names = [option for option in _EXCLUSIVE_OPTIONS if any(getattr(spec, option) for spec in specs)]
@@ -46,17 +53,37 @@ class ExtraRunWarnings:
         if attempt.context.charges is not None:
             slots = charges_of(attempt.context).limit_names() & self._concurrency_limits
             names += [f"limit {name}" for name in sorted(slots)]
-        if schedule := attempt.context.headers.get(CRON_HEADER):
+        if (schedule := attempt.context.headers.get(CRON_HEADER)) and schedule not in self._overlapping_schedules:
             names.append(f"schedule {schedule}")
         return names
 
     def on_overrun(self, attempt: RunningAttempt) -> None:
-        """Report a handler with exclusions that is still running ``OVERRUN_MS`` after its timeout or deadline."""
-        self._warn(OVERRUN_EVENT, attempt.context.type, attempt.id, despite=self.list_exclusions(attempt))
+        """Report a handler that is still running ``OVERRUN_MS`` after its timeout or deadline, if it has exclusions."""
+        context = attempt.context
+        if exclusions := self._list_exclusions(attempt):
+            self._warn(OVERRUN_EVENT, context.type, attempt.id, despite=exclusions)
+        else:
+            self._unchecked[context.type, context.queue] = attempt.id
+            self.needs_queues = True
+
+    def create_request(self, rid: int) -> m.Queues:
+        self.needs_queues = False
+        return m.Queues(rid)
+
+    def on_queues(self, reply: m.QueuesReply) -> None:
+        """Report the overruns whose only exclusion is the concurrency limit of their queue."""
+        unchecked, self._unchecked = self._unchecked, {}
+        limited = {
+            queue["name"] for queue in reply.queues if unchecked and queue.get("settings", {}).get("concurrency")
+        }
+        for (type_, queue), id in unchecked.items():
+            if queue in limited:
+                self._warn(OVERRUN_EVENT, type_, id, despite=[f"queue {queue}"])
 
     def check_failure(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Report an item that runs again only because its whole batch has failed."""
         # `Fatal` alone gets no warning, because it is how a handler asks for a split when it cannot find the bad item.
-        has_given_up = failure.is_permanent and attempt.handler.give_up_on is not None
+        reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
+        has_given_up = attempt.handler.give_up_on is not None and reason not in ("", FATAL_REASON)
         if failure.is_shared and (has_given_up or attempt.context.max_attempts == 1):
             self._warn(BATCH_REPEATED_EVENT, attempt.context.type, attempt.id)

@@ -61,6 +61,29 @@ def test_overrun_is_reported_only_for_concurrency_limits(owner, value, expected)
     assert [warning["despite"] for warning in run_twice(app, write.submit, OVERRUN_EVENT)] == expected
 
 
+@pytest.mark.parametrize(("overlap", "expected"), [("skip", [["schedule write"]]), ("allow", [])])
+def test_overrun_is_reported_only_for_a_schedule_without_overlap(overlap, expected):
+    app = App(edition=2027)
+    app.cron("@every 1m", overlap=overlap)(app.task(name="write", retry=ONCE, timeout=3)(block))
+    with memory_broker() as broker:
+        worker = broker.run(app)
+        broker.advance(90)
+        assert broker.client.list(type="write", state="dead").tasks
+        assert [fields["despite"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
+
+
+@pytest.mark.parametrize(("settings", "expected"), [({"concurrency": 1}, [["queue default"]]), ({"rate": "9/s"}, [])])
+def test_overrun_is_reported_for_the_concurrency_limit_of_its_queue(settings, expected):
+    app = App(edition=2027)
+    task = app.task(name="write", retry=ONCE, timeout=3)(block)
+    with memory_broker() as broker:
+        broker.client.set_queue("default", **settings)
+        worker = broker.run(app)
+        task.submit_many([(), ()])
+        broker.advance(20)
+        assert [fields["despite"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
+
+
 def test_handler_that_stops_in_time_is_not_reported():
     app = App(edition=2027)
 
@@ -76,7 +99,10 @@ def test_handler_that_stops_in_time_is_not_reported():
     [
         ({"retry": ONCE}, KeyError, 4, True, 1),
         ({"give_up_on": KeyError}, KeyError, 4, True, 1),
+        ({"retry_on": OSError}, KeyError, 4, True, 1),
         ({}, Fatal, 4, True, 0),
+        ({"give_up_on": KeyError}, Fatal, 4, True, 0),
+        ({"give_up_on": KeyError}, type("Rejected", (Fatal,), {}), 4, True, 0),
         ({"retry": Retry(max_attempts=2)}, KeyError, 4, True, 0),
         ({"retry": ONCE}, KeyError, 1, True, 0),
         ({"retry": ONCE}, KeyError, 4, False, 0),
