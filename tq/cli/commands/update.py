@@ -53,7 +53,10 @@ def update(
     new_priority = parse_priority(priority)
     with connect(context, common) as client:
         if not unique:
-            task = filters.resolve_id(client, task)
+            try:
+                task = filters.resolve_id(client, task)
+            except typer.BadParameter as error:
+                raise typer.BadParameter(f"{error.message}. For a unique key, add --unique") from None
         state = client.update(Unique(task) if unique else task, delay=delay_s, not_before=start, priority=new_priority)
     if start is not None and start < now:
         print_message("--not-before is in the past, so the task can start immediately")

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command
 from tq.util.submission_log import get_submission_logger
+from tq.util.warn_once import OnceLogger
+
+_EARLY_STARTS: Final = OnceLogger("tq.client")
 
 
 def warn_shared_keys(count: int, example: str = "") -> None:
@@ -23,4 +28,15 @@ def warn_never_due(count: int) -> None:
         "tq: retried %s whose `expires_in` or `deadline` ends before the delay does. Such a task does not run. Cancel "
         "it, and retry it with a shorter delay.",
         pluralize(count, "task"),
+    )
+
+
+def warn_early_starts(*, is_by_filter: bool) -> None:
+    """Log, once per process for each way to select tasks, that a retry has made scheduled tasks due early."""
+    _EARLY_STARTS.warn(
+        is_by_filter,
+        "tq: a retry %s has made tasks due before their scheduled time, because it %s. To keep such tasks waiting, "
+        "pass `delay` to the retry. This warning appears only once.",
+        "by filter" if is_by_filter else "of a workflow, a group or several IDs",
+        "ignores their `delay` and `not_before`" if is_by_filter else "does not keep their start times",
     )

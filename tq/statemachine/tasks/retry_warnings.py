@@ -17,7 +17,7 @@ class RetryWarnings:
     def __init__(self) -> None:
         self.by_job: dict[bytes, Counter[str]] = {}
 
-    def add(self, job_id: bytes, kind: Literal["shared_keys", "never_due"]) -> None:
+    def add(self, job_id: bytes, kind: Literal["shared_keys", "never_due", "early_starts"]) -> None:
         self.by_job.setdefault(job_id, Counter())[kind] += 1
         if len(self.by_job) > COUNTED_JOBS_MAX:
             del self.by_job[next(iter(self.by_job))]

@@ -16,7 +16,7 @@ NESTED_MAX: Final = 1_000
 
 def find_stopping_predecessor(txn: ReadTxn, id: bytes) -> bytes | None:
     """Return a stopping task whose successor was cancelled with the task, group or workflow ``id``."""
-    for task in _iter_tasks(txn, [id]) if stopping_holders.find(txn) else ():
+    for task in iter_tasks(txn, [id]) if stopping_holders.find(txn) else ():
         found = stopping_holders.find_predecessor(txn, task) if task.state is State.CANCELLED else None
         predecessor = None if found is None else read_task(txn, found)
         if predecessor is not None and predecessor.started_ms <= task.ended_ms:
@@ -26,7 +26,7 @@ def find_stopping_predecessor(txn: ReadTxn, id: bytes) -> bytes | None:
 
 def count_never_due(txn: ReadTxn, ids: list[bytes], due_ms: int) -> int:
     """Count the tasks whose time limits end before they can start, after ``ids`` were retried for ``due_ms``."""
-    return sum(is_never_due(task, due_ms) for task in _iter_tasks(txn, ids))
+    return sum(is_never_due(task, due_ms) for task in iter_tasks(txn, ids))
 
 
 def is_never_due(task: Task, due_ms: int) -> bool:
@@ -35,7 +35,7 @@ def is_never_due(task: Task, due_ms: int) -> bool:
     return task.state is State.SCHEDULED and task.ends_before_due
 
 
-def _iter_tasks(txn: ReadTxn, ids: list[bytes]) -> Iterator[Task]:
+def iter_tasks(txn: ReadTxn, ids: list[bytes]) -> Iterator[Task]:
     """Yield tasks, the members of groups, and the parts of the workflows that they end or have returned."""
     found, visited = list(ids), set[bytes]()
 
