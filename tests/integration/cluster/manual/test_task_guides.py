@@ -22,6 +22,7 @@ from tests.integration.cluster.processes import ROOT, Sandbox
         "reference/limits",
         "guides/workflows",
         "recipes/imports",
+        "recipes/pipelines",
         "recipes/request-ids",
         "operations/encryption",
     ],
