@@ -81,3 +81,10 @@ def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "cancel", *args).exit_code == 2
     assert client.requests == []
+
+
+@pytest.mark.parametrize(("options", "wait_s"), [([], 5.0), (["--dry-run"], None)])
+def test_wait_includes_a_stopping_holder_of_the_key(options: list[str], wait_s: float | None) -> None:
+    client = FakeClient(_find_holder=NotFound("no task holds the key"))
+    assert run(client, "cancel", "--unique", "k", "--wait", "5", *options).exit_code != 0
+    assert client.requests == [("_find_holder", ("k",), {"wait": wait_s})]
