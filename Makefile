@@ -9,6 +9,7 @@ INSTALLED := $(VENV)/.installed
 INSTALLED_TQ := $(VENV)/.installed-tq
 INSTALLED_SDKS := $(VENV)/.installed-sdks
 INSTALLED_LIBRARIES := $(VENV)/.installed-libraries
+INSTALLED_HOSTS := $(VENV)/.installed-hosts
 INSTALLED_TYPESCRIPT := $(VENV)/typescript/.installed
 MERMAID_VERSION := 13.0.0
 MERMAID := $(DOCS)/mermaid-$(MERMAID_VERSION).tgz
@@ -25,6 +26,7 @@ ROUNDS ?=
 KIND ?=
 LINKS ?=
 HOSTS ?=
+HOST_PYTHON ?=
 RETRY ?=
 QUICK ?=
 ONLY ?=
@@ -34,15 +36,17 @@ STAGE ?=
 PYTEST_OPTIONS ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20 $(PYTEST_OPTIONS)
+HOST_TESTS := tests/integration/cluster/embedded/hosts
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
 		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py embedded) \
-	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
+	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py --ignore=$(HOST_TESTS)
 # These use the interpreter's frames, bytecode and annotations.
 QUICK_WORKER_TESTS := -m 'not (slow or hypothesis)' tests/unit/runtime tests/unit/app/durable tests/unit/app/serialization \
 	$(addprefix tests/unit/worker/,lifecycle test_health.py test_resources.py executors/test_threads.py) \
-	$(addprefix tests/integration/cluster/,tasks/test_app.py workers/test_timeout_stress.py)
+	$(addprefix tests/integration/cluster/,tasks/test_app.py workers/test_timeout_stress.py) \
+	'$(HOST_TESTS)/test_hosts.py::test_task_survives_a_sigterm_to_every_process[django-asgi-uvicorn-workers]'
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 
@@ -91,7 +95,7 @@ clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ## Test
-.PHONY: test test-slow test-unit test-integration test-worker test-compat test-release test-all coverage
+.PHONY: test test-slow test-unit test-integration test-worker test-compat test-release test-hosts test-all coverage
 
 # tests/support/suites.py assigns each test to a suite.
 test: $(INSTALLED)  ## run the core's quick unit tests, and smoke tests with real brokers and workers
@@ -111,8 +115,12 @@ test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON
 test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick,--processes=4)
 
-test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
+test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)
+
+test-hosts: $(INSTALLED) $(INSTALLED_HOSTS)  ## test embedded mode under every host, with tq's wheel in a new environment [HOST_PYTHON=3.14] [RETRY=1]
+	$(BIN)/python -m tests.tools.release.host_environment $(VENV)/hosts $(HOST_PYTHON)
+	export HOSTS_BIN=$(abspath $(VENV))/hosts/bin; $(PYTEST) --numprocesses=3 --dist=load $(HOST_TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow test-release test-compat  ## run every test
 
@@ -229,6 +237,10 @@ $(INSTALLED_SDKS): tests/integration/language_models/requirements.txt | $(INSTAL
 	@touch $@
 
 $(INSTALLED_LIBRARIES): tests/integration/libraries/requirements.txt | $(INSTALLED)
+	$(INSTALL) --requirement $<
+	@touch $@
+
+$(INSTALLED_HOSTS): $(HOST_TESTS)/requirements.txt | $(INSTALLED)
 	$(INSTALL) --requirement $<
 	@touch $@
 

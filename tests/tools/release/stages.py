@@ -15,10 +15,14 @@ from tests.tools.release.pythons import supported_pythons
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
 SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
 SYSTEM_TESTS = ("tests/system/",)
+HOST_TESTS = ("tests/integration/cluster/embedded/hosts/",)
 WORKER_TESTS = (
     *(f"tests/unit/{name}/" for name in ("app", "runtime", "testing", "worker")),
     *(f"tests/integration/cluster/{name}/" for name in ("embedded", "tasks", "workers")),
 )
+HOST_PYTHONS = ("3.14", "3.11")
+"""The oldest version, and one in which ``multiprocessing`` no longer forks."""
+EMBEDDED_GUIDE = "docs/guides/embedded.md"
 DIFFERENCES = "tests/tools/released_tests/differences.toml"
 DOCUMENTS = (".md", "docs/reference/capacity.svg", DIFFERENCES)
 """The endings of the files that few stages read: pages, the chart and the list of accepted differences."""
@@ -57,7 +61,7 @@ class Stage:
 def list_stages() -> list[Stage]:
     """Return the stages in order. Those that CI never runs come first, because they are the likeliest to fail."""
     pythons = supported_pythons()[::-1]
-    other_tests = (f"--ignore={path}" for path in UPGRADE_TESTS + SIMULATION_TESTS + SYSTEM_TESTS)
+    other_tests = (f"--ignore={path}" for path in UPGRADE_TESTS + SIMULATION_TESTS + SYSTEM_TESTS + HOST_TESTS)
     guide = "tests/integration/celery_guide/"
     catching_modules = tuple(sorted({by.partition("::")[0] for by in read_caught().values()}))
     return [
@@ -65,6 +69,10 @@ def list_stages() -> list[Stage]:
         Stage("deployments", _release_tests(*SYSTEM_TESTS), SYSTEM_TESTS),
         Stage("integration", _release_tests(*other_tests), ("tests/",), documents=("docs/", "README.md")),
         Stage("simulations", _release_tests(*SIMULATION_TESTS), SIMULATION_TESTS),
+        *(
+            Stage(f"hosts-{version}", _make("test-hosts", f"HOST_PYTHON={version}"), HOST_TESTS, (EMBEDDED_GUIDE,))
+            for version in HOST_PYTHONS
+        ),
         Stage("mutants", _make("mutants", "ONLY=", "SEARCH="), catching_modules),
         Stage("compat", _make("test-compat"), documents=(DIFFERENCES,)),
         Stage("celery-guide", _make("celery-guide"), (guide,)),
