@@ -119,6 +119,7 @@ class Notebook(Site):
     """A Jupyter kernel. A visit runs ``notebook.py`` as a cell, unless this kernel has already run that text."""
 
     def start(self) -> None:
+        program(str(BIN / "ipython"))  # It is installed with the kernel.
         self._last_cell = ""
         (self.folder / "kernel.json").unlink(missing_ok=True)
         super().start()

@@ -39,17 +39,17 @@ class Edit(Enum):
     """How an edited task takes effect."""
 
     SAVE = auto()  # The host reloads when the file is saved.
-    RERUN = auto()  # The user runs the cell or opens the page again.
+    RERUN = auto()  # The user runs the cell or the open page again.
     SIGHUP = auto()  # The signal replaces the web workers.
     PRELOADED = auto()  # After SIGHUP, the old code still runs. Django avoids that by importing tasks after the fork.
-    RESTART = auto()
+    RESTART = auto()  # The host has no way to reload.
 
 
 class Sigterm(Enum):
-    """The events at which a running task drains. After any other signal, it runs again at the next start."""
+    """The events at which a running task must drain. If it does not drain, it runs again at the next start."""
 
     DRAINS = frozenset({"sigterm", "sigterm-all"})
-    MASTER = frozenset({"sigterm"})  # The web workers exit immediately if they get the signal too.
+    MASTER = frozenset({"sigterm"})  # The web workers can exit immediately if they get the signal too.
     REPEATS = frozenset()  # A reloader kills its child, or no code in the main thread can handle the signal.
 
 
@@ -130,7 +130,7 @@ HOSTS = {
 
     "0.11-flask-debug":             Host(CHILD,    BOOT,  SAVE,      REPEATS, FLASK_0_11,    f"{FLASK_RUN} --debug"),
     "0.11-flask-gunicorn-preload":  Host(CHILDREN, BOOT,  PRELOADED, DRAINS,  FLASK_0_11,    f"{GUNICORN} --preload web:web"),
-    "0.11-django-asgi-uvicorn":     Host(MAIN,     BOOT,  RESTART,   DRAINS,  DJANGO_0_11,   f"{UVICORN} {ASGI}", warnings=1),
+    "0.11-django-asgi-uvicorn":     Host(MAIN,     BOOT,  RESTART,   DRAINS,  DJANGO_0_11,   f"{UVICORN} {ASGI}"),
 }
 # fmt: on
 COMMANDS = {

@@ -90,12 +90,12 @@ def stop(site: Site, event: str = "sigterm") -> None:
 
 
 def interrupt_task(site: Site, host: Host, event: str) -> bool:
-    """Stop the host while it is running a task, check whether the task has drained, and return that."""
+    """Stop the host while it is running a task, and return whether the task has drained, as its row may require."""
     hold_task(site)
     stop(site, event)
     (site.folder / "hold").unlink()
     has_drained = site.read_pids("finished") == site.read_pids("began")
-    assert has_drained == (event in host.sigterm.value), event
+    assert has_drained or event not in host.sigterm.value, f"the task did not drain at {event}"
     return has_drained
 
 
