@@ -1,4 +1,4 @@
-"""Selects the tests that ``make release`` runs instead of CI, which has 30 minutes. They get the ``release`` marker."""
+"""Selects the tests that ``make release`` runs instead of CI, which has 40 minutes. They get the ``release`` marker."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ PATHS = (
     # Libraries that CI does not install.
     "tests/integration/libraries/",
     # Long tests whose subject another test in CI covers.
+    "tests/integration/cluster/frameworks/test_django_guide.py",
     "tests/integration/cluster/manual/test_multi_tenant_deploy.py",
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
