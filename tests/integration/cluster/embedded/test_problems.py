@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from tests.integration.cluster.embedded import dying_tasks
-from tests.integration.cluster.embedded.queues import WAIT_S, until
+from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, run_script, until
 from tq import App
 from tq.app.embedded import problem_watch
 from tq.bench.processes import TQ_COMMAND
@@ -107,3 +107,21 @@ def test_only_one_user_of_a_queue_logs_and_another_takes_over(tmp_path, caplog):
             first.stop()
             second.stop()
     assert len(list_warnings(caplog, "tq.problems")) == 4
+
+
+STATUS_CHECK = """
+import status, tasks
+get = lambda: status.web.test_client().get("/queue-status")
+assert (get().status_code, get().json) == (200, [])
+tasks.app.client.submit("stranded", b"")
+assert (get().status_code, "stranded" in get().text) == (503, True)
+"""
+
+
+@pytest.mark.release
+def test_guides_status_route_reports_a_problem(tmp_path, monkeypatch):
+    monkeypatch.setenv("DATA_DIR", str(tmp_path))
+    for name in ("tasks.py", "web.py", "status.py"):
+        (tmp_path / name).write_text(GUIDE_FILES[name])
+    done = run_script(tmp_path, STATUS_CHECK)
+    assert done.returncode == 0, done.stderr

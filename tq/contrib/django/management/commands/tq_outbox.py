@@ -12,6 +12,7 @@ from tq.contrib.django.management.base import MaskingCommand
 from tq.contrib.django.outbox_relay import DjangoDatabase, get_relay_target
 from tq.contrib.outbox import Relay, admin
 from tq.errors import TqError
+from tq.protocol.addresses import is_embedded
 
 
 class Command(MaskingCommand):
@@ -65,6 +66,15 @@ class Command(MaskingCommand):
         elif drop is not None:
             self.stdout.write(f"rows deleted: {admin.drop(database, drop)}")
         elif options["once"]:
+            _wait_for_embedded_broker(target if isinstance(target, Client) else target.client)
             Relay(database, target).send()
         else:
             admin.serve(Relay(database, target), options["log_level"], options["log_format"])
+
+
+def _wait_for_embedded_broker(client: object) -> None:
+    """Let a stopped queue's broker start, which can take longer than the relay's timeout."""
+    if isinstance(client, Client) and is_embedded(address := client.known_addresses[0][0]):
+        from tq.net.embedded.shared_broker import wait_for_start
+
+        wait_for_start(address)
