@@ -119,6 +119,8 @@ class Checker:
         for (error,) in journal.read("outbox rejected"):
             if not oracle.is_rejection(error, case.rows):
                 yield f"the outbox row was rejected with {error}"
+        if setup.stores_log and state == "completed":
+            yield from oracle.check_log(journal, setup)
         yield from oracle.check_rate_limit(journal)
         yield from oracle.check_compensations(journal, state == "completed", setup.generations)
         for slot, operation in name_slots(list(case.operations), setup).items():

@@ -91,6 +91,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "restricted-key": simulated(has_restricted_key=True),
     "outbox": simulated(has_outbox=True),
     "hook": {"has_hook": True},
+    "stored-log": {"stores_log": True},
     "second-app": simulated(has_second_app=True),
     "wait-for-cleanup": {"decorator": "durable_task", "waits_for_cleanup": True, "edition": 2026},
 }

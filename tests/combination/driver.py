@@ -202,6 +202,8 @@ class Driver:
         status = self.handle.status()
         outcome = self.handle.result() if status.state == "completed" else status.error and status.error[:2]
         self.journal.write("outcome", status.state, outcome)
+        if self._setup.stores_log:
+            self.journal.write("log", [line.split()[-1] for line in self.handle.log() if "marker " in line])
         if self.journal.read("streamed"):
             self._record_stream()
         if self._setup.has_outbox:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from tests.combination.journal import Journal
 from tests.combination.library import LONG_WAIT_S
 from tests.combination.rules import Differs, Pauses, Rejected, Repeats, RepeatsWithNewKey, StopsEarly, find_allowances
+from tests.combination.setup import Setup
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,15 @@ def check_compensations(journal: Journal, has_completed: bool, generations: int)
         yield "a completed task was compensated"
     if not has_completed and generations == 1 and started - compensated:
         yield "a step was not compensated"
+
+
+def check_log(journal: Journal, setup: Setup) -> Iterator[str]:
+    """Check that a completed task has stored each line once. Only an interrupted run can lose or repeat a line."""
+    [(lines,)] = journal.read("log")
+    expected = [*(f"begin-{generation + 1}" for generation in range(setup.generations)), "end"]
+    is_interrupted = setup.crashes or setup.interruptions or setup.bug or setup.resolution
+    if (lines[-1:] != ["end"] or lines != sorted(lines)) if is_interrupted else lines != expected:
+        yield f"the stored log has {lines}"
 
 
 def check_rate_limit(journal: Journal) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import lru_cache, partial
 from pathlib import Path
 
@@ -73,6 +74,7 @@ class Program:
         options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}
         options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
         options |= {"pause_on": NameError} if setup.bug else {}
+        options |= {"store_log": True} if setup.stores_log else {}
         return getattr(self.app, setup.decorator)(**options)(in_thread if setup.runtime == "def" else on_loop)
 
     async def _run(self, operations: list[str], generation: int) -> list[str]:
@@ -80,6 +82,7 @@ class Program:
         frame = Slot(self, "frame", generation)
         if current().is_rerun:
             self._reach_bug("replay")
+        self._log(f"begin-{generation}")
         if setup.has_first_step:
             await frame.call(self._begin)
         seen = await self._run_operations(operations, generation) if self.release.has_operations or not is_last else {}
@@ -96,7 +99,12 @@ class Program:
             await frame.method(self.deployed, "receive")
         elif setup.is_replayed:
             await frame.call(sleep, frame.long_wait_s)
+        self._log("end")
         return operations
+
+    def _log(self, line: str) -> None:
+        if self.setup.stores_log:
+            logging.getLogger(__name__).warning("marker %s", line)
 
     async def _run_operations(self, operations: list[str], generation: int) -> dict[str, list]:
         """Run the operations, and return the observations of each slot."""

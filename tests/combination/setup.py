@@ -50,6 +50,7 @@ class Setup:
     has_restricted_key: bool = False
     has_hook: bool = False
     has_outbox: bool = False
+    stores_log: bool = False
     generations: int = 1
     continuation: Callable | None = None
     failure: type[Exception] | None = None

@@ -12,10 +12,19 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from tq.errors import BrokerUnavailable, StaleFence, TqError, from_wire, to_wire
+from tq.model.value_record import ValueWrite
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
 from tq.worker.executors import pipe_protocol
-from tq.worker.executors.pipe_protocol import APPEND_STEPS, CHECKPOINT, CHECKPOINT_REPLY, LIMIT_DETAIL, LIMITS, PAGE
+from tq.worker.executors.pipe_protocol import (
+    APPEND_STEPS,
+    CHECKPOINT,
+    CHECKPOINT_REPLY,
+    LIMIT_DETAIL,
+    LIMITS,
+    PAGE,
+    READ_LOG,
+)
 
 Send = Callable[[list[Any]], None]
 
@@ -88,6 +97,17 @@ class PendingRequests:
         for header in self._pending.copy():
             if header[0] == APPEND_STEPS:
                 self._pending.pop(header, None)
+
+
+def relay_log(attempt: RunningAttempt, send: Send, kind: int, *arguments: Any) -> None:
+    """Forward a child's read or write of the stored log of ``attempt``."""
+    channel = attempt.context.channel
+    assert channel is not None
+    if kind == READ_LOG:
+        channel.read_log(attempt.context, lambda rows: send([READ_LOG, attempt.fence, rows]))
+    else:
+        fields, is_last = arguments
+        channel.write_log(attempt.context, fields and ValueWrite._make(fields), is_last)
 
 
 def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: int, *arguments: Any) -> None:
