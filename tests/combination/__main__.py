@@ -107,7 +107,8 @@ def main() -> int:
         print(f"seed {options.seed}")
         cases = shuffled_triples(options.seed, options.minutes)
         select = partial(random_points, random.Random(options.seed))
-    logging.disable()
+    logging.disable(logging.ERROR)  # Programs write the lines for their stored logs at a higher level.
+    logging.root.addHandler(logging.NullHandler())
     signal.signal(signal.SIGALRM, raise_timeout)
     gc.freeze()
     gc.set_threshold(10_000, 20, 100)

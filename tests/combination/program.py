@@ -104,7 +104,7 @@ class Program:
 
     def _log(self, line: str) -> None:
         if self.setup.stores_log:
-            logging.getLogger(__name__).warning("marker %s", line)
+            logging.getLogger(__name__).critical("marker %s", line)
 
     async def _run_operations(self, operations: list[str], generation: int) -> dict[str, list]:
         """Run the operations, and return the observations of each slot."""

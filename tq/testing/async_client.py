@@ -153,7 +153,7 @@ class SimulatedAsyncClient(AsyncClient):
         if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("task_values", effects)
         seen: TaskValues = await self._run(
-            time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, wait, after)
+            time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, wait, after, name)
         )
         return seen
 

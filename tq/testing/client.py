@@ -95,7 +95,7 @@ class SimulatedClient(Client):
         effects = self._operations.task_values(id, name=name, after=after, wait=wait, timeout=timeout)
         if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("task_values", effects)
-        return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, wait, after))
+        return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, wait, after, name))
 
     def hand_out(self, id: bytes, part: bytes, source: Source | None = None) -> None:
         """Store a partial result that task ``id`` sent with ``current().stream``.

@@ -17,6 +17,7 @@ from tq.client.ids import TaskId, to_bytes
 from tq.client.validation import to_ms
 from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.task_log import is_log
 from tq.statemachine.attempts import values
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
@@ -41,17 +42,20 @@ def wait_with_skips(
     id: TaskId,
     timeout: Seconds | None,
     values_after: int | None = None,
+    value_name: str | None = None,
 ) -> Operation[T]:
     """Run a client's wait for a task, and skip over periods of virtual time in which no timer is due.
 
     Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress. With ``values_after``,
-    a skip also ends when the task has a stored value with a higher version.
+    a skip also ends when the task has a stored value with a higher version. ``value_name`` selects one value.
     """
     timeout = as_optional_seconds(timeout)
     raw = to_bytes("id", id)
 
     def is_done() -> bool:
-        return has_finished(runtime, raw) or (values_after is not None and _values_version(runtime, raw) > values_after)
+        if has_finished(runtime, raw):
+            return True
+        return values_after is not None and _values_version(runtime, raw, value_name) > values_after
 
     with driver.waiting(timeout):
         return (yield from _wait(driver, runtime, operation, is_done, timeout))
@@ -124,13 +128,15 @@ def _skippable_ms(runtime: SimRuntime, end_ms: int | None) -> int:
     return idle_ms if end_ms is None else min(idle_ms, end_ms - runtime.now_ms - 1)  # Leave time for one more poll.
 
 
-def _values_version(runtime: SimRuntime, id: bytes) -> int:
-    """Return the highest version among an existing task's stored values. It is 0 while there is no leader."""
+def _values_version(runtime: SimRuntime, id: bytes, name: str | None) -> int:
+    """Return the version that ``task_values`` would return for an existing task. It is 0 while there is no leader."""
     leader = runtime.leader()
     if leader is None:
         return 0
     txn = runtime.broker(leader).txn
-    return max([entry.version for entry in values.read_directory(txn, queries.load_task(txn, id))], default=0)
+    entries = values.read_directory(txn, queries.load_task(txn, id))
+    versions = [each.version for each in entries if (each.name == name if name else not is_log(each.content_type))]
+    return max(versions, default=0)
 
 
 def has_finished(runtime: SimRuntime, id: bytes) -> bool:
