@@ -16,11 +16,14 @@ from pathlib import Path
 from random import Random
 
 from tests.integration.cluster.processes import eventually
+from tests.integration.cluster.tasks import log_tasks
+from tests.support.embedded_host import create_worker
 from tq import Client, Grant, Session
 from tq.bench.processes import Broker, Sandbox, start_all
 from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
 from tq.client.specs import TaskSpec
 from tq.errors import DiskFull
+from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
 
 MIB = 1 << 20
 
@@ -234,6 +237,26 @@ def results(size: int) -> None:
             check_purge_frees_space(client, broker)
 
 
+def stored_logs(host: str) -> None:
+    """Another program fills the disk. Tasks on every executor still complete, and their large logs are dropped."""
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 200, 32)
+        with Client(broker.address) as client, log_tasks.app.use(client):
+            handles = [task.submit(name, "flood") for name, task in log_tasks.PLAIN.items()]
+            broker.kill()
+            fill_up(folder := sandbox.folder / "disk")
+            broker.start_ready()  # The broker releases its reserve of 16 MiB, and the other program takes a part of it.
+            (folder / "more").write_bytes(bytes(shutil.disk_usage(folder).free - 10 * MIB))
+            restart(broker, kill=True)
+            worker = create_worker(sandbox, host, broker.address, log_tasks.__name__)
+            worker.start()
+            for handle in handles:
+                handle.result(120)
+                assert handle.status().attempt == 1
+                assert not any(line.endswith(" 99") for line in handle.log())
+            assert LOG_DROPPED_EVENT in worker.log.read_text()
+
+
 def crowd() -> None:
     """Several clients fill the disk concurrently, and another program also uses it."""
     with Sandbox("tq-small-") as sandbox:
@@ -276,6 +299,8 @@ SCENARIOS: dict[str, Callable[[], None]] = {
     "member": member,
     "straggler": straggler,
     "results": lambda: results(5 * MIB),
+    "stored_logs": lambda: stored_logs("worker"),
+    "embedded_stored_logs": lambda: stored_logs("asyncio"),
 }
 
 if __name__ == "__main__":

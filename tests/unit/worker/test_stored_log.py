@@ -416,6 +416,20 @@ def test_values_omit_the_log_and_waits_ignore_it(broker):
     assert "secret" not in tq(broker, "values", handle.id).stdout + tq(broker, "status", handle.id, "-v").stdout
 
 
+def test_waiting_for_a_value_skips_virtual_time_although_the_log_is_newer(broker):
+    app = App()
+    stage = app.value("stage", str)
+
+    @app.durable_task(name="slow", store_log=True)
+    def slow() -> None:
+        log.info("sleeping")
+        sleep(300 * 86_400)
+        stage.set("awake")
+
+    broker.run(app)
+    assert stage.get(slow.submit(), timeout=None) == "awake"
+
+
 def test_name_is_an_ordinary_value_in_a_task_without_the_option(broker):
     app = App()
     own = app.value(LOG_VALUE, str)

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import logging
 from contextlib import suppress
 
 import django
@@ -20,6 +21,7 @@ else:
 
 PAYMENT_SECONDS = 3 * 86_400
 
+log = logging.getLogger(__name__)
 payment = app.promise("payment", bool, expires_in=2 * PAYMENT_SECONDS)
 percent = app.value("percent", int)
 
@@ -60,8 +62,10 @@ def ship_or_expire(order: int) -> None:
     Order.objects.filter(pk=order, status="paid").update(status="shipped")
 
 
-@app.durable_task
+@app.durable_task(store_log=True)  # The task's page in the web UI shows these lines.
 def fulfil(order: int) -> None:
+    log.info("order %d is waiting for its payment", order)
     with suppress(WaitTimeout):
         payment.task(key=str(order)).result(timeout=PAYMENT_SECONDS)
+        log.info("order %d is paid", order)
     ship_or_expire(order)

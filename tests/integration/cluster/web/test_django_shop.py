@@ -15,17 +15,20 @@ from playwright.sync_api import Page, Route, expect
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually, find_free_ports
 from tests.integration.cluster.web.browser import launch_browser
 from tests.support.postgresql import postgresql
+from tq import Client
 
 WAIT_MS = 90_000
-SETUP = """
+FULFIL_ID = "01a29d3e-7d6b-7d98-84a2-8a4896e2ea61"
+SETUP = f"""
 from django.contrib.auth.models import User
 from django.core.management import call_command
-from store.tasks import send_receipt
+from store.tasks import fulfil, send_receipt
 
 call_command("migrate")
 User.objects.create_superuser("ada", password="secret")
 User.objects.create_user("customer", password="secret")
 send_receipt.enqueue(1)  # This order does not exist yet.
+fulfil.options(id="{FULFIL_ID}").submit(77)
 """
 
 
@@ -101,6 +104,14 @@ def test_staff_retries_a_dead_task_and_returns_to_the_site(shop: Shop, page: Pag
     assert page.evaluate("document.documentElement.scrollWidth") <= 375
     page.get_by_role("link", name="Back to site").click()
     page.wait_for_url(f"{shop.url}/exports")
+
+
+def test_staff_watches_a_log(shop: Shop, page: Page, client: Client) -> None:
+    page.goto(f"{shop.url}/tq/tasks/{FULFIL_ID}")
+    log = page.locator("pre.log")
+    expect(log).to_have_text(re.compile(r"^[^\n]*order 77 is waiting for its payment$"), timeout=WAIT_MS)
+    client.submit("store.tasks.confirm_payment", b'{"order": 77}', content_type="application/json")
+    expect(log).to_have_text(re.compile(r"^[^\n]*its payment\n[^\n]*order 77 is paid$"), timeout=WAIT_MS)
 
 
 def test_lost_session_leads_to_the_login_and_back(shop: Shop, page: Page) -> None:
