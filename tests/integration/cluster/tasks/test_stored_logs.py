@@ -1,13 +1,20 @@
 """``store_log=True`` with each executor, in ``tq worker`` and in an embedded worker."""
 
+import html
+from urllib.request import urlopen
+
+import flask
 import pytest
 
+from tests.integration.cluster.http import start_web_server
 from tests.integration.cluster.processes import eventually, tq
 from tests.integration.cluster.tasks import log_tasks as tasks
 from tests.integration.cluster.tasks.failover import Cluster
 from tests.support.embedded_host import create_worker
-from tq import Client, NotFound
+from tq import App, Client, NotFound
 from tq.bench.processes import Sandbox
+from tq.contrib.web import WebUI
+from tq.web import brief_connections
 
 MODULE = tasks.__name__
 WAIT_S = 120
@@ -75,6 +82,29 @@ def test_encrypted_lines_never_reach_the_broker_and_end_with_the_purge(app, shar
         client.purge(handle.id)
         with pytest.raises(NotFound):
             handle.log()
+
+
+def test_both_web_uis_show_lines_as_text_and_the_values_omit_them(app, sandbox, shared_broker, monkeypatch):
+    for name in ("SILENCE_S", "UNREACHABLE_S"):  # A busy machine must not look like an outage.
+        monkeypatch.setattr(brief_connections, name, WAIT_S)
+    label = "<img/src=x>"
+    plain, encrypted = tasks.PLAIN["thread"].submit(label), tasks.ENCRYPTED["thread"].submit(label)
+    finish({"plain": plain, "encrypted": encrypted})
+    web, site = start_web_server(sandbox, shared_broker), flask.Flask(__name__)
+    ui = WebUI(App(shared_broker.address), "/tq")
+    site.add_url_rule("/tq/<path:path>", "tq", lambda path: ui.flask(flask.request, path, user="ada"))
+
+    def fetch_pages(handle):
+        with urlopen(f"http://{web.address}/tasks/{handle.id}", timeout=WAIT_S) as response:
+            return response.read().decode(), site.test_client().get(f"/tq/tasks/{handle.id}").text
+
+    for page in fetch_pages(plain):
+        assert label not in page
+        assert "\n".join(plain.log()) in html.unescape(page)
+    for page in fetch_pages(encrypted):
+        assert encrypted.id in page
+        assert f"{label}-first" not in html.unescape(page)
+    assert web.request("GET", f"/tasks/{plain.id}/values").json["values"] == {}
 
 
 def test_replay_in_a_child_process_repeats_no_line(app):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import json
+import logging
 import os
 import pickle
 import subprocess
@@ -432,6 +433,18 @@ def test_published_options_apply_to_other_submitters() -> None:
 def test_invalid_option_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ImproperlyConfigured):
         TqBackend("wrong", {"OPTIONS": wrong})
+
+
+@task()
+@options(store_log=True)
+def narrate(order: int) -> None:
+    logging.getLogger("shop").warning("order %d", order)
+
+
+def test_django_task_stores_its_log(broker: MemoryBroker) -> None:
+    handle = app.tasks[narrate.module_path].handle(narrate.enqueue(7).id)
+    handle.result()
+    assert [line.partition("shop: ")[2] for line in handle.log() if "shop: " in line] == ["order 7"]
 
 
 @pytest.mark.parametrize(("given", "executor"), [({}, "async"), ({"runtime": "asyncio"}, "asyncio")])
