@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -10,10 +10,12 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports
 from tq.cli.console import echo, print_message
 from tq.cli.options import filters
 from tq.cli.output import render
-from tq.client.operations.values import TaskValues, find_log
 from tq.errors import InvalidState
 from tq.model.task_log import LOG_VALUE, LogTail, decode_plain
 from tq.util.quantities import pluralize
+
+if TYPE_CHECKING:
+    from tq.client.operations.values import TaskValues
 
 
 def register(app: typer.Typer) -> None:
@@ -48,6 +50,8 @@ def logs(
 
 
 def _decode(seen: TaskValues) -> LogTail:
+    from tq.client.operations.values import find_log  # `tq --help` must not load the client.
+
     if (stored := find_log(seen)) is None:
         return LogTail(0, [])
     if (log := decode_plain(stored.data, stored.content_type)) is None:
