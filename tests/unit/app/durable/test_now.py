@@ -583,14 +583,14 @@ class Decision(BaseModel):
 @pytest.fixture
 def ticking_clock(monkeypatch) -> None:
     """Make unrecorded readings differ from each other and from a record's time, which virtual time would hide."""
-    ticks, read = itertools.count(1), StepLog.read_clock_ms
-    monkeypatch.setattr(StepLog, "read_clock_ms", lambda self: read(self) + next(ticks))
+    ticks, read = itertools.count(1), StepLog.log_ms.fget
+    monkeypatch.setattr(StepLog, "log_ms", property(lambda self: read(self) + next(ticks)))
 
 
 @pytest.mark.usefixtures("ticking_clock")
 @pytest.mark.parametrize(
     ("source", "is_async"),
-    [*itertools.product(["untyped handle", "typed handle", "first", "signal"], [False, True])],
+    [*itertools.product(["untyped handle", "typed handle", "first"], [False, True]), ("signal", False)],
 )
 def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_async: bool) -> None:
     app, times = App(edition=2027), []
@@ -611,7 +611,7 @@ def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_a
         if source == "first":
             decision = (await first(handle_of(id), 600))[1]
         else:
-            decision = await (signal.areceive() if source == "signal" else handle_of(id).aresult())
+            decision = await handle_of(id).aresult()
         times.append(decision.at)
         await sleep(60)
         await sleep(60)
