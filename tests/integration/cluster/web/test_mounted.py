@@ -243,6 +243,15 @@ def test_links_have_the_prefix_or_lead_back(site: Site, client: Client) -> None:
     assert site("/queues/").location == "/ops/tq/queues"
 
 
+@pytest.mark.parametrize("back", ["/../logout", "/%2e%2E/logout", "/tasks\\..\\..\\logout", "/..?page=1"])
+def test_redirect_stays_inside_the_prefix(site: Site, back: str) -> None:
+    assert site("/do/resume_queue", {"name": "other", "back": back}).location == "/ops/tq/"
+
+
+def test_action_with_a_raw_body_is_not_found(site: Site, client: Client) -> None:
+    assert site("/do/complete_task", {"id": client.new_ids(1)[0], "result": "1"}).status_code == 404
+
+
 def test_suggested_commands_name_the_queue(site: Site, client: Client, address: str) -> None:
     id, waiting = finish(client, "commands", "no"), client.submit("job", queue="commands").id
     client.pause("commands")
