@@ -81,7 +81,7 @@ class BriefConnections:
         if self._is_embedded:  # Other brokers record the application's address, which they can verify.
             with suppress(ValueError):
                 name += f"{FORWARDED_FOR}{ipaddress.ip_address(address.partition('%')[0])}"
-        name += ACTING_USER + user[:USER_CHARS_MAX]
+        name += ACTING_USER + "".join(filter(str.isprintable, user)).strip()[:USER_CHARS_MAX]
         return AsyncClient(
             self._addresses, **self._options, name=name, timeout=CALL_TIMEOUT_S, unreachable_timeout=UNREACHABLE_S
         )

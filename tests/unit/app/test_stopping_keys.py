@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import trio
 
 from tests.unit.app.shop import Shop
-from tq import InvalidRequest, NotFound, Unique, WaitTimeout
+from tq import App, Client, InvalidRequest, NotFound, Unique, WaitTimeout
+from tq.testing import memory_broker
 
 
 @pytest.fixture
@@ -35,6 +37,26 @@ def test_call_without_a_wait_names_the_stopping_holder(shop, method, options):
     with pytest.raises(NotFound) as raised:
         getattr(shop.app.client, method)(Unique("k"), **options)
     assert (raised.value.detail["stopping"], shop.stopped_s) == ([shop.old.id], {})
+
+
+def test_stopping_holder_does_not_wait_for_itself():
+    app, seen = App(edition=2027), []
+
+    @app.task(name="book", unique="own", runtime="trio")
+    async def book() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True), pytest.raises(NotFound) as raised:
+                await app.acall(Client.cancel, Unique("own"), wait=3)
+            seen.extend(raised.value.detail["stopping"])
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = book.submit()
+        broker.advance(1)
+        handle.cancel(wait=60)
+    assert seen == [handle.id]
 
 
 def test_other_key_does_not_wait(shop):

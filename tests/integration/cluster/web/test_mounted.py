@@ -235,6 +235,12 @@ def test_changes_name_the_person_as_text(site: Site, client: Client) -> None:
     assert name in html.unescape(site("/audit", role="admin").text)
 
 
+@pytest.mark.parametrize(("padding", "name"), [(" ", "bea"), ("\u200b" * 200, "cy")], ids=["space", "invisible"])
+def test_padded_name_is_recorded(site: Site, client: Client, padding: str, name: str) -> None:
+    site("/do/pause_queue", {"name": name}, user=padding + name)
+    assert [change.by for change in client.audit(by=name)] == [f"{name} via the app"]
+
+
 def test_links_have_the_prefix_or_lead_back(site: Site, client: Client) -> None:
     id = finish(client, "links")
     links = set(re.findall(r'(?:href|src|action)="([^"#]+)"', site(f"/tasks/{id}").text))
