@@ -253,7 +253,9 @@ def test_hook_and_rerun_have_their_own_logs(broker):
 @pytest.mark.parametrize("text", ["short", "\u8a9e" * 600 + "\ud800"], ids=["many lines", "long lines"])
 def test_log_is_a_bounded_tail_that_counts_its_dropped_lines(broker, text, caplog, monkeypatch):
     app = App()
-    monkeypatch.setattr(caplog.handler, "level", logging.ERROR)
+    for handler in logging.root.handlers:  # pytest-xdist cannot send a report that has a lone surrogate.
+        if isinstance(handler, type(caplog.handler)):
+            monkeypatch.setattr(handler, "level", logging.ERROR)
 
     def script(_label):
         for number in range(250):

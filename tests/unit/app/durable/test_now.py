@@ -628,6 +628,45 @@ def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_a
     assert times == times[:1] * 3
 
 
+def test_concurrent_results_each_get_the_time_of_their_own_record(monkeypatch) -> None:
+    app, runs, batches = App(edition=2027), [], itertools.count()
+    promise, on_stored = app.promise("decision", Decision), StepLog._on_stored
+    # The time of the latest batch is wrong for all earlier ones, which virtual time would hide.
+    monkeypatch.setattr(StepLog, "_on_stored", lambda self, log_ms: on_stored(self, log_ms + next(batches)))
+
+    @app.durable_task(name="job")
+    async def job(ids: list[str]) -> None:
+        runs.append([decision.at for decision in await asyncio.gather(*[app.handle(id).aresult() for id in ids])])
+        await sleep(60)
+
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        ids = [promise.task().submit().id for _ in range(4)]
+        for id in ids:
+            broker.client.complete(id, f'{{"expires":"{START + YEAR}"}}'.encode(), content_type="application/json")
+        job.submit(ids).result(timeout=600)
+    assert runs == runs[:1] * 2
+
+
+@pytest.mark.parametrize("options", [{"retry": Retry(max_attempts=1)}, {"give_up_on": TimeoutError}])
+def test_reading_is_not_reported_if_no_retry_follows(options, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
+    app = App(edition=2027)
+
+    @app.durable_task(name="job", **options)
+    def job() -> None:
+        try:
+            step(lambda: 1 / 0, name="divide")()
+        except ZeroDivisionError as error:
+            raise_after_reading("from None", error)
+
+    with memory_broker(start=START) as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(200)
+        assert (handle.status().state, [each for each in caplog.records if each.name == "tq.app"]) == ("dead", [])
+
+
 def test_validator_rejects_a_result_that_is_read_too_late() -> None:
     app, decisions = App(edition=2027), []
     promise = app.promise("decision", Decision)
