@@ -30,9 +30,12 @@ from tq import (
 from tq.broker.leader.disk_watch import DiskWatch
 from tq.errors import ConfigError, DiskFull
 from tq.model.task_log import LOG_VALUE
+from tq.observability.log_format import FORMATTED
 from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
+from tq.worker.attempts.log_capture import LINE_CHARS_MAX
 from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
+from tq.worker.log import capture_line
 from tq.worker.stored_log import LINES_MAX
 
 log = logging.getLogger("shop")
@@ -225,6 +228,94 @@ def test_plain_task_keeps_logging_after_it_has_left_its_stored_steps(broker):
     handle = varying.submit()
     handle.result()
     assert [word for word in words(handle) if word.startswith("try")] == ["try1", "try2"]
+
+
+def test_plain_tasks_retry_keeps_the_lines_before_its_stored_step(broker):
+    app = App(edition=2026)
+    work = step(name="work")(lambda: None)
+
+    @app.task(name="plain", store_log=True)
+    def plain() -> None:
+        log.info("try%d", current().attempt)
+        if current().attempt != 2:
+            work()
+        assert current().attempt == 3
+
+    broker.run(app)
+    handle = plain.submit()
+    handle.result()
+    assert words(handle) == ["try1", "try2", "try3"]
+
+
+def test_resumed_fan_out_repeats_only_the_line_after_the_latest_result(broker):
+    app, numbers = App(), range(1, 6)
+
+    @app.task(name="child")
+    def child(number: int) -> int:
+        return number
+
+    async def branch(number: int) -> None:
+        handle = await child.options(delay=3600 * number).asubmit(number)
+        log.info("done%d", await handle.aresult())
+
+    @app.durable_task(name="parent", store_log=True, runtime="asyncio")
+    async def parent() -> None:
+        await asyncio.gather(*map(branch, numbers))
+
+    broker.run(app)
+    handle = parent.submit()
+    handle.result()
+    assert list(dict.fromkeys(words(handle))) == [f"done{number}" for number in numbers]
+    assert max(map(words(handle).count, words(handle))) <= 2
+
+
+def test_suspension_adds_the_lines_of_middleware_but_not_of_finally(broker):
+    class Announce(Middleware):
+        def after(self, ctx, *_outcome):
+            log.info("after")
+
+    app = App(worker_middleware=[Announce()])
+
+    @app.durable_task(name="nap", store_log=True)
+    def nap() -> None:
+        try:
+            sleep(3600)
+        finally:
+            log.info("finally")
+
+    broker.run(app)
+    handle = nap.submit()
+    handle.result()
+    assert words(handle) == ["after", "finally", "after"]
+
+
+FRAMES = "failed\nTraceback (most recent call last):\n" + '  File "shop.py", line 1, in load\n    parse()\n' * 30
+
+
+@pytest.mark.parametrize(
+    ("fields", "end"),
+    [
+        ({FORMATTED: FRAMES + "ValueError: no price\n"}, "\nValueError: no price"),
+        ({FORMATTED: FRAMES + "shop.KeyError: a\nb", "exc_info": KeyError()}, "\nshop.KeyError: a\nb"),
+        ({FORMATTED: FRAMES + "ValueError: " + "x" * 900}, "\nValueError: " + "x" * 236 + "…"),
+        ({"event": "x" * 900, "exc_info": ValueError("no price")}, "x… (ValueError: no price)"),
+        ({FORMATTED: "first\n" + "x" * 900}, "first\n" + "x" * 493 + "…"),
+    ],
+    ids=["traceback", "message with two lines", "long message", "one line", "long last line"],
+)
+def test_long_record_keeps_its_error(broker, fields, end):
+    app = App()
+
+    def script(_label):
+        capture_line(fields)
+        yield 0
+
+    task = declare(app, "def", script)
+    broker.run(app)
+    handle = task.submit()
+    handle.result()
+    text = "\n".join(handle.log())
+    assert (len(text), text[-len(end) :]) == (LINE_CHARS_MAX, end)
 
 
 def test_hook_and_rerun_have_their_own_logs(broker):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from tq.observability.log_format import FORMATTED, Coloured, error_of, safe_repr, safe_str
 from tq.protocol.outcomes import LOG_LINES_MAX
@@ -30,6 +30,7 @@ class LogCapture:
     """
 
     __slots__ = ("_count", "_last_lines", "_window_start_ms", "dropped")
+    is_stored: ClassVar[bool] = False  # Whether the task has `store_log=True`.
 
     def __init__(self) -> None:
         self._last_lines: deque[str] = deque(maxlen=LOG_LINES_MAX)
@@ -50,7 +51,7 @@ class LogCapture:
 
     def keep(self, now_ms: int, fields: Mapping[str, Any]) -> str:
         """Keep a line and return its text. It is rendered now, because the task may change the values later."""
-        line = _render_line(now_ms, fields)
+        line = truncate(render_line(now_ms, fields), LINE_CHARS_MAX)
         self._last_lines.append(line)
         return line
 
@@ -72,11 +73,11 @@ class LogCapture:
         return count
 
 
-def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
+def render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     """Render a line such as ``12:03:04.123 warning shop: slow order=7``."""
     # The application's own formatter has already rendered this line.
     if isinstance(fields.get(FORMATTED), str):
-        return _truncate(escape_controls(COLOUR.sub("", fields[FORMATTED])), LINE_CHARS_MAX)
+        return escape_controls(COLOUR.sub("", fields[FORMATTED]))
     seconds = now_ms // 1000 % _DAY_S
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{now_ms % 1000:03}"
     logger = f" {safe_str(fields['logger'])}:" if "logger" in fields else ""
@@ -84,7 +85,7 @@ def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     for name, value in fields.items():
         if name not in _RESERVED_FIELDS and not name.startswith("_"):
             is_plain = isinstance(value, str) and value.isprintable() and " " not in value
-            parts.append(f"{name}={_truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
+            parts.append(f"{name}={truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
     # Append a summary of the logged exception. If it is already a formatted traceback, use its last line.
     error = error_of(fields)
     if error is not None:
@@ -95,12 +96,10 @@ def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     # Colour codes are removed only if the application's log renderer added them (`Coloured`). Any other control
     # characters are escaped.
     text = " ".join(parts)
-    return _truncate(
-        escape_controls(COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text), LINE_CHARS_MAX
-    )
+    return escape_controls(COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text)
 
 
-def _truncate(text: str, chars_max: int) -> str:
+def truncate(text: str, chars_max: int) -> str:
     """Shorten a text. Secrets are masked first, because a part of one might not be recognized."""
     text = mask_secrets(text)
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
