@@ -30,6 +30,8 @@ from tq.worker.session.retransmit import RetransmitQueue
 WRITE_DELAY_MS: Final = 2_000  # Each write replaces the whole log, so it is worth waiting for more lines.
 READ_WAIT_MS: Final = 5_000
 READ_WAIT_SHARE: Final = 0.1  # Of the time until the attempt's timeout or deadline.
+READ_RETRY_MS: Final = 100  # This doubles with each rejection.
+READ_TRIES_MAX: Final = 8
 IN_FLIGHT_MAX: Final = 128  # This far exceeds the limit for outcomes, which must not overtake the last writes.
 LOG_DROPPED_EVENT: Final = "could not store a task's log"
 
@@ -150,13 +152,21 @@ class LogChannel:
                 self._warn(pending.context, "", f"the task already has {limits.TASK_VALUES_MAX} other values")
 
     def on_request_failed(self, rid: int, error: TqError) -> bool:
-        """Give up on a rejected request, or queue it again and return True if the cluster is only unavailable."""
-        if error.retryable and not (rid in self.writes and isinstance(error, Backpressure)):
-            (self.writes if rid in self.writes else self.reads).requeue(rid)
+        """Give up on a rejected request, unless the cluster is only unavailable.
+
+        Return whether the worker must back off. It must for a write, which has to precede the outcome. A read has its
+        own backoff, so that it never delays other requests.
+        """
+        is_outage = error.retryable and not isinstance(error, Backpressure)
+        if rid in self.reads:
+            tries_max = READ_TRIES_MAX if is_outage else 1
+            if read := self.reads.on_rejected(rid, self._clock.monotonic_ms(), READ_RETRY_MS, tries_max):
+                self._warn(read.context, error.code, error.message)
+                self._answer(read, None)
+            return False
+        if is_outage:
+            self.writes.requeue(rid)
             return True
-        for read in self.reads.acknowledge(rid):
-            self._warn(read.context, error.code, error.message)
-            self._answer(read, None)
         for pending in self.writes.acknowledge(rid):
             self._warn(pending.context, error.code, error.message)
         return False

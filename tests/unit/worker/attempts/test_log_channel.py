@@ -3,12 +3,21 @@
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
-from tq.errors import Backpressure, DiskFull, InternalError, NotLeader, PermissionDenied, Unsupported
+from tq.errors import (
+    Backpressure,
+    BrokerUnavailable,
+    DiskFull,
+    InternalError,
+    NotLeader,
+    PermissionDenied,
+    RateLimited,
+    Unsupported,
+)
 from tq.model.enums import COMPLETE, State
 from tq.model.task_log import LOG_VALUE
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
-from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT, READ_WAIT_MS, WRITE_DELAY_MS
+from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT, READ_RETRY_MS, READ_WAIT_MS, WRITE_DELAY_MS
 from tq.worker.attempts.outcomes import outcome_of_crash, outcome_of_result
 
 GRANT_INDEX = 5  # The rig's claim replies have this index.
@@ -49,7 +58,7 @@ def test_unanswered_read_lets_the_task_start_and_can_still_arrive(timeout_ms, wa
     assert answers == [None, []]
 
 
-@pytest.mark.parametrize("error", [PermissionDenied, Unsupported, InternalError])
+@pytest.mark.parametrize("error", [PermissionDenied, Unsupported, InternalError, RateLimited, Backpressure])
 def test_rejected_read_is_not_repeated_and_does_not_pause_the_worker(error):
     (rig, attempt), answers = start(), []
     attempt.context.channel.read_log(attempt.context, answers.append)
@@ -57,6 +66,19 @@ def test_rejected_read_is_not_repeated_and_does_not_pause_the_worker(error):
     assert (answers, rig.events()[-1]) == ([None], LOG_DROPPED_EVENT)
     rig.core.on_finished(attempt, outcome_of_result("", None))
     assert only_message(rig.step(), m.TaskResult).items[0][2] == COMPLETE
+
+
+@pytest.mark.parametrize("error", [BrokerUnavailable, NotLeader])
+def test_read_is_repeated_during_an_outage_without_pausing_the_worker(error):
+    (rig, attempt), answers = start(), []
+    attempt.context.channel.read_log(attempt.context, answers.append)
+    assert rig.reject(only_message(rig.step(), m.GetValues).rid, error("no", retry_after=60)) == []
+    write(attempt, 1, is_last=True)
+    assert numbers(rig.step()) == [1]
+    assert rig.core.wake_ms() == rig.clock.monotonic_ms() + READ_RETRY_MS
+    read = only_message(rig.advance(READ_RETRY_MS), m.GetValues)
+    rig.core.on_message(m.ValuesReply(read.rid, 6, "t", int(State.RUNNING), [], None))
+    assert answers == [[]]
 
 
 def test_writes_are_merged_and_the_last_one_travels_ahead_of_the_outcome():
