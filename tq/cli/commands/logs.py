@@ -44,7 +44,10 @@ def logs(
                 break
             seen = client.task_values(seen.id, name=LOG_VALUE, after=seen.version, wait=None)
     if not line_count:
-        print_message(f"the task is {seen.state}, and has no stored log. Check `store_log=True` and your log level")
+        print_message(
+            f"the task is {seen.state}, and has no stored log. Check `store_log=True`, your log level and the worker's "
+            "warnings. In an embedded worker, structlog needs `logger_factory=structlog.stdlib.LoggerFactory()`"
+        )
     elif watch:
         print_message(f"the task finished: {seen.state}")
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partialmethod
 from typing import Any, Final
 
 from tq.observability.log_format import FORMATTED, escape_entry, safe_repr
+from tq.util.interrupt_safe import new_lock
 from tq.util.redact import mask_secrets
-from tq.worker.context import CURRENT
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.log import capture_line
 from tq.worker.logger import LOGGER_NAME
 
 _latest: Final = threading.local()  # Its `record` keeps a line that several handlers write from being captured twice.
+_attaching: Final = new_lock()
 
 
 class HostLogger:
@@ -36,34 +39,60 @@ class HostLogger:
     exception = partialmethod(_write, logging.ERROR, exc_info=True)
 
 
+class StoredLines:
+    """The hook of ``stored_lines.py``, which returns the line to store. Only apps with a stored log set it."""
+
+    choose: Callable[[AttemptContext, logging.Handler, logging.LogRecord], str | None] | None = None
+
+
 class _Capture:
     """A handler's last filter. It sees a line only as that handler writes it, after any redaction."""
 
     def __init__(self, handler: logging.Handler) -> None:
         self._handler = handler
+        self._is_stream = isinstance(handler, logging.StreamHandler)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        is_wanted = CURRENT.get(None) is not None and self._handler.filters[-1:] == [self]
-        if is_wanted and getattr(_latest, "record", None) != weakref.ref(record):
-            _latest.record = weakref.ref(record)
+        context = CURRENT.get(None)
+        if context is None or self._handler.filters[-1:] != [self]:
+            return True
+        if getattr(_latest, "record", None) != weakref.ref(record):
             try:
-                capture_line({FORMATTED: self._handler.format(record)})
+                if (choose := StoredLines.choose) and (log := context.log_capture) and log.is_stored:
+                    if (line := choose(context, self._handler, record)) is not None:
+                        _latest.record = weakref.ref(record)
+                        capture_line({FORMATTED: line, "exc_info": record.exc_info})
+                elif self._is_stream:
+                    _latest.record = weakref.ref(record)
+                    capture_line({FORMATTED: self._handler.format(record)})
             except Exception:  # noqa: BLE001 - the handler is about to meet the same error, and reports it
                 return True
         return True
 
 
 def capture_task_lines() -> None:
-    """Attach to the host's console and file handlers. Call this again to cover those that it has added since."""
-    for handler in _list_handlers():
-        if not (handler.filters and isinstance(handler.filters[-1], _Capture)):
-            _detach(handler)
-            handler.addFilter(_Capture(handler))
+    """Attach to the host's console and file handlers. Call this again to cover those that it has added since.
+
+    Stored logs also need the other handlers.
+    """
+    kind = logging.StreamHandler if StoredLines.choose is None else logging.Handler
+    with _attaching:
+        for handler in list_handlers():
+            if isinstance(handler, kind) and not (handler.filters and isinstance(handler.filters[-1], _Capture)):
+                _detach(handler)
+                handler.addFilter(_Capture(handler))
 
 
 def stop_capturing() -> None:
-    for handler in _list_handlers():
-        _detach(handler)
+    with _attaching:
+        StoredLines.choose = None
+        for handler in list_handlers():
+            _detach(handler)
+
+
+def has_own_filters(handler: logging.Handler) -> bool:
+    """Return whether the host has added a filter to a handler."""
+    return any(not isinstance(each, _Capture) for each in handler.filters)
 
 
 def _detach(handler: logging.Handler) -> None:
@@ -71,7 +100,10 @@ def _detach(handler: logging.Handler) -> None:
         handler.removeFilter(capture)
 
 
-def _list_handlers() -> list[logging.Handler]:
+def list_handlers() -> list[logging.Handler]:
+    """Return the handlers of all loggers, except those that discard every record."""
     loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
     handlers = [logging.lastResort, *[handler for logger in loggers for handler in getattr(logger, "handlers", ())]]
-    return [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]
+    return [
+        each for each in handlers if isinstance(each, logging.Handler) and not isinstance(each, logging.NullHandler)
+    ]

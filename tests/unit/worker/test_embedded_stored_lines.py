@@ -1,0 +1,164 @@
+"""The lines that an embedded worker stores for each kind of logging configuration."""
+
+import io
+import logging
+import sys
+from contextlib import ExitStack, contextmanager
+from logging.handlers import MemoryHandler, QueueHandler, QueueListener
+from queue import Queue
+
+import pytest
+import structlog
+from rich.logging import RichHandler
+
+from tq import App
+from tq.testing import memory_broker
+from tq.worker import stored_log
+from tq.worker.context import CURRENT
+from tq.worker.embedded.host_logging import capture_task_lines, stop_capturing
+from tq.worker.embedded.stored_lines import capturing_stored_lines
+from tq.worker.handlers import LoadedApp
+
+log = logging.getLogger("embedded_shop")
+structured = structlog.get_logger("embedded_shop")
+PLAIN, REDACTED = ["password hunter2"], ["password ***"]
+_cleanup = ExitStack()
+
+
+class Redacting(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("hunter2", "***")
+
+
+class Service(logging.Handler):
+    def emit(self, record):
+        pass
+
+
+class InterceptHandler(Service):
+    pass
+
+
+def redact(record):
+    record.msg = record.msg.replace("hunter2", "***")
+    return True
+
+
+def configured(handler, level="INFO", formatter=None, filter_=None):
+    handler.setLevel(level)
+    handler.setFormatter(formatter and formatter())
+    if filter_ is not None:
+        handler.addFilter(filter_)
+    return handler
+
+
+def console(**options):
+    return configured(logging.StreamHandler(sys.stderr), **options)
+
+
+def file(**options):
+    return configured(logging.StreamHandler(io.StringIO()), **options)
+
+
+def queue(*targets, **options):
+    handler = configured(QueueHandler(Queue()), "DEBUG", **options)
+    if targets:
+        listener = QueueListener(handler.queue, *targets, respect_handler_level=True)
+        listener.start()
+        _cleanup.callback(listener.stop)
+        handler.queue.put(logging.makeLogRecord({"levelno": 0}))
+        handler.queue.join()  # The listener's thread has now reached its loop.
+    return handler
+
+
+@contextmanager
+def running(body, create_handlers, *, store_log=True):
+    """Run ``body`` as a task. The handlers are added after the worker's start, and bypass the test broker's capture."""
+    app = App()
+    task = app.task(name="task", store_log=store_log)(body)
+    with _cleanup, memory_broker() as broker, capturing_stored_lines(LoadedApp(app.handlers, app=app)):
+        _cleanup.callback(stop_capturing)
+        broker.run(app)
+        log.handlers = create_handlers()
+        if not store_log:
+            capture_task_lines()
+        handle = task.submit()
+        broker.run_until_done()
+        yield handle
+
+
+@pytest.fixture(autouse=True)
+def warnings(monkeypatch):
+    """Isolate the logger and structlog, and return the reasons for which lines were not stored."""
+    reasons, before = [], structlog.get_config().copy()
+    was_configured = structlog.is_configured()
+    monkeypatch.setattr(log, "propagate", False)
+    monkeypatch.setattr(log, "handlers", [])
+    monkeypatch.setattr(stored_log.StoredLog, "warn", lambda _log, reason: reasons.append(reason))
+    log.setLevel(logging.DEBUG)
+    structlog.reset_defaults()
+    structlog.configure(logger_factory=structlog.stdlib.LoggerFactory(), processors=[lambda *call: call[2]["event"]])
+    yield reasons
+    structlog.reset_defaults()
+    if was_configured:
+        structlog.configure(**before)
+
+
+def sign_in() -> None:
+    log.debug("detail")
+    log.info("password hunter2")
+
+
+CASES = {
+    "console": (lambda: [console()], PLAIN),
+    "two consoles": (lambda: [console(), console()], PLAIN),
+    "file": (lambda: [file()], PLAIN),
+    "rich": (lambda: [configured(RichHandler(), formatter=Redacting)], REDACTED),
+    "service": (lambda: [configured(Service(), filter_=redact)], REDACTED),
+    "file before service": (lambda: [configured(Service()), file(filter_=redact)], REDACTED),
+    "console after file": (lambda: [file(level="DEBUG"), console(formatter=Redacting)], REDACTED),
+    "console rejects": (lambda: [file(), console(level="ERROR")], []),
+    "earlier file redacts": (lambda: [file(formatter=Redacting), console()], REDACTED),
+    "later file redacts": (lambda: [console(), file(formatter=Redacting)], REDACTED),
+    "file with filters redacts": (lambda: [console(), file(formatter=Redacting, filter_=bool)], []),
+    "queue": (lambda: [queue(console())], PLAIN),
+    "queue's filter": (lambda: [queue(console(), filter_=redact)], REDACTED),
+    "listener's formatter": (lambda: [queue(file(level="DEBUG"), console(formatter=Redacting))], REDACTED),
+    "memory": (lambda: [configured(MemoryHandler(1, target=file(formatter=Redacting)))], REDACTED),
+    "listener's filter": (lambda: [queue(console(filter_=redact))], None),
+    "unknown listener": (lambda: [queue()], None),
+    "loguru": (lambda: [InterceptHandler()], None),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_log_has_the_lines_as_the_host_writes_them_or_warns(case, warnings):
+    create_handlers, lines = CASES[case]
+    with running(sign_in, create_handlers) as handle:
+        assert (handle.log(), bool(warnings)) == (lines or [], lines is None)
+
+
+@pytest.mark.parametrize("uses_logging", [True, False])
+def test_structlog_is_stored_or_reported(uses_logging, warnings):
+    def body() -> None:
+        structured.info("hello")
+
+    if not uses_logging:
+        structlog.reset_defaults()
+    with running(body, lambda: [console()]) as handle:
+        assert (handle.log(), len(warnings)) == ((["hello"], 0) if uses_logging else ([], 1))
+
+
+def test_task_without_the_option_keeps_the_start_of_the_first_stream_handlers_lines():
+    kept = []
+
+    def body() -> None:
+        sign_in()
+        log.info("x" * 600 + "\nlast")
+        kept.extend(CURRENT.get().log_capture.lines())
+
+    def create_handlers():
+        return [configured(Service(), formatter=Redacting), file(level="DEBUG"), console(formatter=Redacting)]
+
+    with running(body, create_handlers, store_log=False):
+        assert kept == ["detail", *PLAIN, "x" * 499 + "…"]

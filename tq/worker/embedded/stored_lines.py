@@ -1,0 +1,178 @@
+"""Chooses the form in which an embedded worker stores a record of a task with ``store_log=True``.
+
+As under ``tq worker``, the console decides if the record's logger has one, and no visible redaction is bypassed. The
+host's handlers are not wrapped here, so a record is seen only by the last filter of each (``host_logging.py``).
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import copy
+from logging.handlers import MemoryHandler, QueueHandler, QueueListener
+from typing import Final, NamedTuple
+from weakref import WeakSet
+
+from tq.observability.log_format import error_of, safe_str
+from tq.runtime.log_listeners import find_running_listeners
+from tq.worker import stored_log
+from tq.worker.context import AttemptContext
+from tq.worker.embedded.host_logging import StoredLines, capture_task_lines, has_own_filters, list_handlers
+from tq.worker.handlers import LoadedApp
+
+STRUCTLOG_REASON: Final = (
+    "its module uses structlog, which is configured to bypass `logging`. To store those lines, call "
+    "`structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())`"
+)
+HIDDEN_REASON: Final = (
+    "its {} passes the lines to code that may redact them later. Move any filters to that handler and start its "
+    "listener in this process, or add a console handler"
+)
+
+_listeners: Final[WeakSet[QueueListener]] = WeakSet()
+
+
+class _Route(NamedTuple):
+    """The way from one of a logger's handlers to the handler that writes its records, which is often the same one.
+
+    ``is_visible`` is False if code that tq cannot run may still change or drop a record.
+    """
+
+    entry: logging.Handler
+    writer: logging.Handler
+    level: int
+    is_visible: bool
+
+    def format(self, record: logging.LogRecord) -> str:
+        record = copy(record)  # A formatter caches its traceback in the record, where the next one would find it.
+        if isinstance(self.entry, QueueHandler):
+            record = self.entry.prepare(record)
+        return self.writer.format(record)
+
+
+@contextmanager
+def capturing_stored_lines(loaded: LoadedApp) -> Iterator[None]:
+    """Attach to all of the host's handlers before each run of a task with a stored log."""
+
+    def prepare(context: AttemptContext) -> None:
+        capture_task_lines()
+        _find_listeners()
+        definition = loaded.app.definitions.get(context.type)
+        if definition is not None and _prints_with_structlog(definition.function):
+            _warn(context, STRUCTLOG_REASON)
+
+    StoredLines.choose = _choose_line
+    stored_log.before_run.append(prepare)
+    try:
+        yield
+    finally:
+        stored_log.before_run.remove(prepare)
+
+
+def _choose_line(context: AttemptContext, handler: logging.Handler, record: logging.LogRecord) -> str | None:
+    """Return the text to store for a record that has passed a handler's filters, or None if that handler adds none."""
+    routes = [route for entry in _handlers_of(record) or [handler] for route in _routes_of(entry)]
+    accepting = [route for route in routes if record.levelno >= route.level]
+    preferred = (
+        [route for route in routes if _is_console(route.writer)]
+        or [route for route in accepting if isinstance(route.writer, logging.StreamHandler)]
+        or accepting
+    )
+    own = [route for route in preferred if route.entry is handler and record.levelno >= route.level]
+    if own and not any(route.is_visible for route in preferred):
+        _warn(context, HIDDEN_REASON.format(type(handler).__name__))
+    chosen = next((route for route in own if route.is_visible), None)
+    if chosen is None:
+        return None
+    return _redact(chosen.format(record), record, [route for route in accepting if route is not chosen])
+
+
+def _redact(text: str, record: logging.LogRecord, others: list[_Route]) -> str | None:
+    """Return ``text``, unless it shows the whole record although another handler's formatter hides a part."""
+    custom = [route for route in others if type(route.writer.formatter) not in (type(None), logging.Formatter)]
+    if custom and _shows_all(text, record):
+        for route in custom:
+            try:
+                redacted = route.format(record)
+            except Exception:  # noqa: BLE001, S112 - the formatter may need attributes that its handler's filters add
+                continue
+            if not _shows_all(redacted, record):
+                # This text has bypassed that handler's filters, which may hide more.
+                return None if has_own_filters(route.entry) or not route.is_visible else redacted
+    return text
+
+
+def _shows_all(text: str, record: logging.LogRecord) -> bool:
+    """Return whether a text has the record's message and that of its error, either literally or as JSON."""
+    error = error_of({"exc_info": record.exc_info})
+    return all(
+        any(form in text for form in (part, json.dumps(part)[1:-1], json.dumps(part, ensure_ascii=False)[1:-1]))
+        for part in (record.getMessage(), "" if error is None else safe_str(error))
+    )
+
+
+def _handlers_of(record: logging.LogRecord) -> list[logging.Handler]:
+    """Return the handlers to which the record's logger passes it."""
+    logger = logging.root if record.name == logging.root.name else logging.root.manager.loggerDict.get(record.name)
+    handlers: list[logging.Handler] = []
+    while isinstance(logger, logging.Logger):
+        handlers += [handler for handler in logger.handlers if not isinstance(handler, logging.NullHandler)]
+        logger = logger.parent if logger.propagate else None
+    return handlers
+
+
+def _routes_of(entry: logging.Handler) -> list[_Route]:
+    if isinstance(entry, QueueHandler):
+        targets = [
+            (target, max(entry.level, target.level) if listener.respect_handler_level else entry.level)
+            for listener in list(_listeners)
+            if listener.queue is entry.queue and type(listener).prepare is QueueListener.prepare
+            for target in listener.handlers
+        ]
+    elif isinstance(entry, MemoryHandler):
+        targets = [] if entry.target is None else [(entry.target, entry.level)]
+    else:
+        return [_Route(entry, entry, entry.level, not _forwards(entry))]
+    # A target's filters may have state, so they cannot be run a second time.
+    routes = [_Route(entry, each, level, not (has_own_filters(each) or _forwards(each))) for each, level in targets]
+    return routes or [_Route(entry, entry, entry.level, is_visible=False)]
+
+
+def _forwards(handler: logging.Handler) -> bool:
+    """Return whether a handler passes records on. loguru's documentation names its bridge ``InterceptHandler``."""
+    is_loguru = any(kind.__name__ == "InterceptHandler" for kind in type(handler).__mro__)
+    return is_loguru or isinstance(handler, QueueHandler | MemoryHandler)
+
+
+def _is_console(handler: logging.Handler) -> bool:
+    """Return whether a stream handler, or a handler of the ``rich`` library, writes to standard output or error."""
+    stream = getattr(handler, "stream", None) or getattr(getattr(handler, "console", None), "file", None)
+    return stream is not None and stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+
+
+def _find_listeners() -> None:
+    """Find the listeners of the host's log queues."""
+    queues = {id(handler.queue) for handler in list_handlers() if isinstance(handler, QueueHandler)}
+    if queues - {id(listener.queue) for listener in list(_listeners)}:
+        _listeners.update(find_running_listeners())
+
+
+def _prints_with_structlog(function: object) -> bool:
+    """Return whether a function's module has a structlog logger whose lines do not pass through ``logging``."""
+    structlog = sys.modules.get("structlog")
+    if structlog is None:
+        return False
+    printers = (structlog.PrintLoggerFactory, structlog.WriteLoggerFactory, structlog.BytesLoggerFactory)
+    if not isinstance(structlog.get_config()["logger_factory"], printers):
+        return False
+    names = getattr(inspect.unwrap(function), "__globals__", {})  # type: ignore[arg-type]
+    return type(structlog.get_logger()) in map(type, list(names.values()))
+
+
+def _warn(context: AttemptContext, reason: str) -> None:
+    assert isinstance(context.log_capture, stored_log.StoredLog)
+    context.log_capture.warn(reason)
