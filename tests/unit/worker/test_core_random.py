@@ -55,6 +55,8 @@ class Broker:
                 return m.ResultReply(rid, 1, [self._outcome(item) for item in request.items])
             case m.ClaimTask():
                 return self._claim(request)
+            case m.Queues():
+                return m.QueuesReply(rid, 1, [])
             case m.Ping():
                 return m.PingReply(rid, 1)
         raise AssertionError(request)

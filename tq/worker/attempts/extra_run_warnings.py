@@ -16,6 +16,7 @@ from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.outcomes import FATAL_REASON
 from tq.worker.attempts.type_warnings import TypeWarnings
 
+QUEUE_CHECKS_MAX: Final = 1_000
 OVERRUN_MS: Final = 1_000  # A handler that can be interrupted normally stops within this time.
 OVERRUN_EVENT: Final = "handler is still running after its timeout or deadline, so the next task can overlap it"
 BATCH_REPEATED_EVENT: Final = "batch raised an error, and its items will run again in smaller batches"
@@ -42,6 +43,7 @@ class ExtraRunWarnings:
         self._warn = TypeWarnings(EXTRA_RUN_HINTS, log_event).warn
         # Only the broker has a queue's settings. These are the overruns that wait for them, as `(type, queue) -> ID`.
         self._unchecked: dict[tuple[str, str], bytes] = {}
+        self._checked: set[tuple[str, str]] = set()  # Each costs one request, which a key's rate limit counts.
         self.needs_queues = False  # Whether the worker should request the queues' settings.
 
     def _list_exclusions(self, attempt: RunningAttempt) -> list[str]:
@@ -62,8 +64,9 @@ class ExtraRunWarnings:
         context = attempt.context
         if exclusions := self._list_exclusions(attempt):
             self._warn(OVERRUN_EVENT, context.type, attempt.id, despite=exclusions)
-        else:
-            self._unchecked[context.type, context.queue] = attempt.id
+        elif (key := (context.type, context.queue)) not in self._checked and len(self._checked) < QUEUE_CHECKS_MAX:
+            self._checked.add(key)
+            self._unchecked[key] = attempt.id
             self.needs_queues = True
 
     def create_request(self, rid: int) -> m.Queues:
