@@ -603,6 +603,23 @@ def test_option_takes_one_value_whether_or_not_the_task_logs(broker, logs, count
     assert handle.status().state == state
 
 
+@pytest.mark.parametrize("store_log", [True, False])
+def test_error_for_too_many_values_mentions_only_an_existing_log(broker, store_log):
+    app = App()
+    values = [app.value(f"v{number}", int) for number in range(limits.TASK_VALUES_MAX + 1)]
+
+    def script(_label):
+        for value in values:
+            value.set(1)
+        yield 0
+
+    task = declare(app, "def", script, store_log=store_log, retry=Retry(max_attempts=1))
+    broker.run(app)
+    with pytest.raises(TaskFailed, match="InvalidRequest") as failure:
+        task.submit().result()
+    assert ("stored log" in str(failure.value)) == store_log
+
+
 def test_option_is_rejected_if_it_cannot_work():
     app = App()
 

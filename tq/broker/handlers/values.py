@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import attrs
 
+from tq.broker.authz.authorization import Authorizer
 from tq.broker.authz.queue_filter import check_task
 from tq.broker.core.deferred_replies import run_or_send_error
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
-from tq.model.enums import FINAL_STATES, Reason
+from tq.model.enums import FINAL_STATES, Reason, State
 from tq.protocol import messages as m
 from tq.statemachine.attempts import values
 from tq.statemachine.tasks import debounce
-from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.task import Task, read_task
 from tq.statemachine.views import queries
 from tq.statemachine.views.task_view import queue_and_type
 
@@ -23,6 +24,7 @@ class ValueHandlers:
     """The reads of stored values, which every node serves."""
 
     _replica: Replica
+    _authorizer: Authorizer
 
     @handles(m.GetValues)
     def get_values(self, requester: Requester, message: m.GetValues) -> None:
@@ -37,12 +39,20 @@ class ValueHandlers:
             run_or_send_error(requester, rid, respond)
 
         def respond_or_wait() -> None:
+            self._authorizer.charge_log_read(requester, message, lambda: self._find_holder_key(message.id))
             if message.wait_ms and not self._has_news(requester, message):
                 requester.on_close[rid] = replica.waits.wait_for_values(message.id, message.wait_ms, on_wait_over)
             else:
                 respond()
 
         replica.when_applied(requester, rid, message.min_index, respond_or_wait)
+
+    def _find_holder_key(self, id: bytes) -> str | None:
+        """Return the ID of the API key whose worker is running a task, or None."""
+        task = read_task(self._replica.txn, id)
+        if task is None or task.state is not State.RUNNING:
+            return None
+        return self._replica.machine.session_key(task.session)
 
     def _has_news(self, requester: Requester, message: m.GetValues) -> bool:
         task = self._load_task(requester, message.id)
