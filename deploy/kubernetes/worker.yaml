@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 941f10c5901bc859).
+# Generated from deploy/helm/tq by `make manifests` (checksum 7fe0f00fbb4e59bf).
 ---
 apiVersion: apps/v1
 kind: Deployment
