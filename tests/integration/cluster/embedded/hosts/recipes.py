@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 from tests.integration.cluster.embedded.queues import GUIDE_FILES
 
@@ -13,6 +14,23 @@ PROBED_TASK = """    return __import__("probe").run("old")
 @app.task
 def tick() -> None:
     __import__("probe").record("ticks")"""
+DURABLE_TASK = """import probe, threading, tq
+
+@tq.step
+def charge() -> None:
+    probe.record("charged")
+
+@tq.step
+def ship(name: str) -> str:
+    probe.record("began")
+    if (result := "old") != "edited":
+        threading.Event().wait()
+    return result
+
+@app.durable_task
+def thumbnail(name: str) -> str:
+    charge()
+    return ship(name)"""
 DJANGO_SETTINGS = """import os
 SECRET_KEY, ALLOWED_HOSTS = "x", ["*"]
 INSTALLED_APPS, ROOT_URLCONF, WSGI_APPLICATION = ["tq.contrib.django"], "urls", "wsgi.application"
@@ -55,6 +73,11 @@ def _with_probe(name: str) -> dict[str, str]:
 
 def _from_guide(*names: str) -> dict[str, str]:
     return {name: GUIDE_FILES[name] for name in names}
+
+
+def with_durable_task(files: Mapping[str, str]) -> dict[str, str]:
+    """Return a project whose task stores one step, and then outlasts any drain until its code is edited."""
+    return {**files, "tasks.py": _replace(files["tasks.py"], r"@app.task\ndef thumbnail.*\n.*", DURABLE_TASK)}
 
 
 _TASKS = _with_probe("tasks.py")

@@ -159,6 +159,21 @@ def test_edit_drains_the_running_task_and_replaces_the_code(sandbox, name):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("name", [name for name, host in HOSTS.items() if host.edit is Edit.SAVE])
+def test_reload_resumes_a_durable_task_without_repeating_its_stored_step(sandbox, name):
+    host = HOSTS[name]._replace(files=recipes.with_durable_task(HOSTS[name].files))
+    site = start_site(sandbox, host)
+    hold_task(site)
+    site.edit()
+    site.wait_for("the old process exits", lambda: not psutil.pid_exists(site.read_pids("began")[0]))
+    site.visit()
+    assert site.wait_for_results() == ["edited"]
+    old_pid, _new_pid = site.read_pids("began")
+    assert site.read_pids("charged") == [old_pid]
+    stop(site)
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("name", COMMANDS)
 def test_management_command_submits_tasks_for_the_stopped_site(sandbox, name):
     command = COMMANDS[name]
