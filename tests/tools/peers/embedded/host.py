@@ -40,10 +40,10 @@ def create_api(adapter: str, slots: int) -> FastAPI:
         work.started.wait()
 
     @api.post("/release")
-    def release() -> float:
+    def release(rate: float | None = None) -> float:
         """Return the seconds until the whole backlog has run, and the last submission's result is stored."""
         started = time.perf_counter()
-        work.gate.set()
+        work.release(rate)
         work.finished.wait()
         queue.wait(api.state.last)
         return time.perf_counter() - started

@@ -24,6 +24,8 @@ BACKLOG_SECONDS = 1.0
 WARM_UP_RUNS = MANY_SLOTS * STEPS
 REQUEST_PAUSE_SECONDS = 0.002
 PERCENTILES = (0.5, 0.95)
+EQUAL_RATE, EQUAL_RATE_SECONDS = 200, 3
+"""A number of tasks per second that every system sustains, and the duration of that load."""
 
 
 class System(NamedTuple):
@@ -47,7 +49,8 @@ ROWS = {
     f"Durable steps, {FEW_SLOTS} threads (steps/s)": ",.0f",
     f"Backlog, {MANY_SLOTS} threads (tasks/s)": ",.0f",
     f"Durable steps, {MANY_SLOTS} threads (steps/s)": ",.0f",
-    **{f"Request latency added by a busy worker, p{share * 100:.0f} (ms)": ".1f" for share in PERCENTILES},
+    f"Request latency added by {EQUAL_RATE} tasks/s, p95 (ms)": ".2f",
+    **{f"Request latency added at each system's peak rate, p{share * 100:.0f} (ms)": ".1f" for share in PERCENTILES},
 }
 
 
@@ -77,7 +80,8 @@ def _measure(system: System) -> rounds.Figures:
             added_mib = service.read_pss_mib() - bare_mib
             assert len(service.list_processes()) == system.processes, "a detached process would not be counted"
             rates = _measure_rates(service, system)
-            busy_ms = _measure_busy_latencies(service, _size_backlog(rates[0]))
+            equal_rate_ms = _measure_equal_rate_latencies(service)
+            busy_ms, _seconds = _measure_busy_latencies(service, _size_backlog(rates[0]))
             if system.is_durable:
                 service.post(f"/hold/steps?count={STEPS}")
                 service.post("/started")
@@ -85,7 +89,8 @@ def _measure(system: System) -> rounds.Figures:
     with Sandbox("tq-peers-") as sandbox, run_service(sandbox, system.adapter, MANY_SLOTS) as service:
         service.post("/run")
         rates += _measure_rates(service, system)
-    added_ms = [get_percentile(busy_ms, share) - get_percentile(idle_ms, share) for share in PERCENTILES]
+    loads = [(equal_rate_ms, 0.95), *((busy_ms, share) for share in PERCENTILES)]
+    added_ms = [get_percentile(latencies, share) - get_percentile(idle_ms, share) for latencies, share in loads]
     return [added_mib, cpu_seconds, resume_seconds, *rates, *added_ms]
 
 
@@ -126,13 +131,18 @@ def _measure_idle_latencies(service: Service) -> list[float]:
     return _measure_latencies(service, until=lambda: time.perf_counter() > deadline)
 
 
-def _measure_busy_latencies(service: Service, task_count: int) -> list[float]:
+def _measure_equal_rate_latencies(service: Service) -> list[float]:
+    latencies, seconds = _measure_busy_latencies(service, EQUAL_RATE * EQUAL_RATE_SECONDS, f"?rate={EQUAL_RATE}")
+    assert seconds < EQUAL_RATE_SECONDS * 1.1, f"the system did not sustain {EQUAL_RATE} tasks per second"
+    return latencies
+
+
+def _measure_busy_latencies(service: Service, task_count: int, query: str = "") -> tuple[list[float], float]:
+    """Return the latencies while a backlog runs, and the seconds that it took."""
     service.post(f"/hold/tasks?count={task_count}")
     with ThreadPoolExecutor(1) as pool:
-        backlog = pool.submit(service.post, "/release")
-        latencies = _measure_latencies(service, until=backlog.done)
-        backlog.result()
-    return latencies
+        backlog = pool.submit(service.post, f"/release{query}")
+        return _measure_latencies(service, until=backlog.done), backlog.result()
 
 
 def _measure_latencies(service: Service, until: Callable[[], bool]) -> list[float]:
