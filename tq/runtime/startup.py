@@ -50,7 +50,6 @@ CAPABILITIES: Final = (
     running_task.TRIO_TASK,
     running_task.ASYNCIO_TASK,
     exit_hooks.EARLY_EXIT_HOOKS,
-    exit_hooks.PROCESS_POOL_JOBS,
     process_config.PROCESS_CONFIG,
 )
 """Every capability, after those that its probe uses."""

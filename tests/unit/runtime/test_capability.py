@@ -18,7 +18,6 @@ from tq.runtime.startup import CAPABILITIES, probe_capabilities
 def test_every_capability_is_available_and_probed_at_startup(monkeypatch):
     importlib.import_module("anyio")
     importlib.import_module("multiprocessing")
-    importlib.import_module("concurrent.futures.process")
     modules = [importlib.import_module(f"tq.runtime.{info.name}") for info in pkgutil.iter_modules(tq.runtime.__path__)]
     defined = {value for module in modules for value in vars(module).values() if isinstance(value, Capability)}
     assert defined == set(CAPABILITIES)
