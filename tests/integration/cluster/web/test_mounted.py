@@ -328,6 +328,8 @@ def test_misuse_is_reported(site: Site, app: App, monkeypatch: pytest.MonkeyPatc
     for name, value in (("prefix", "tq"), ("prefix", "/"), ("site_url", "javascript:1"), ("log_url", "javascript:1")):
         with pytest.raises(InvalidRequest, match=name):
             WebUI(app, **{"prefix": "/tq", name: value})
+    with pytest.raises(ConfigError, match="FastAPI"):
+        WebUI(FastAPI(), "/tq")
 
     async def async_view() -> None:
         site("/")
