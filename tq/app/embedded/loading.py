@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -14,12 +13,11 @@ from typing import Any, Final
 from tq.app.embedded.interfaces import EmbeddableApp
 from tq.app.import_paths import MAIN_MODULES, find_import_path, module_name
 from tq.errors import ConfigError
+from tq.net.embedded.log import get_log
 from tq.runtime.frames import current_frames, module_of
 from tq.worker.handlers import Handlers, LoadedApp
 
 EXCLUSIVE_OPTIONS: Final = ("unique", "order_key", "concurrency_key")
-
-log: Final = logging.getLogger("tq.embedded")
 
 
 def load_app(app: EmbeddableApp, resources: Mapping[str, Any]) -> tuple[LoadedApp, str]:
@@ -43,7 +41,9 @@ def _check_resources(app: EmbeddableApp, handlers: Handlers, resources: Mapping[
     for name in resources.keys() - app.resources.keys():
         requesters = [handler for handler in handlers if name in handler.resources.values()]
         if not requesters:
-            log.warning("tq: no task requests the resource %r that `app.embedded()` received. Check its name.", name)
+            get_log().warning(
+                "tq: no task requests the resource %r that `app.embedded()` received. Check its name.", name
+            )
         for handler in requesters:
             if handler.executor == "process":
                 raise ConfigError(
@@ -60,7 +60,7 @@ def _warn_about_overlaps(app: EmbeddableApp, handlers: Handlers) -> None:
         has_slot = task.call_limits is not None and task.call_limits.slot_names
         is_exclusive = has_slot or any(map(task.chosen.get, EXCLUSIVE_OPTIONS))
         if is_exclusive and (task.chosen.get("timeout") or task.chosen.get("deadline")):
-            log.warning(
+            get_log().warning(
                 "tq: task %s has a time limit together with a key or a concurrency limit. An embedded worker does not "
                 "interrupt threads, so an attempt that times out can overlap the next task. Declare it with "
                 'executor="process".',

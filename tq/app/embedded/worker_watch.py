@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from typing import Final, Self
 
 from tq.client.unserved_queues import UNSERVED
 from tq.errors import TqError
+from tq.net.embedded.log import get_log
 
 POLL_S: Final = 0.5
-
-log: Final = logging.getLogger("tq.embedded")
 
 
 class WorkerWatch:
@@ -43,7 +41,7 @@ class WorkerWatch:
             try:
                 unserved_s = 0 if self._has_worker() else unserved_s + POLL_S
             except TqError as error:  # The waiting calls report an outage themselves.
-                log.debug("tq: cannot list the queue's workers: %s", error.message)
+                get_log().debug("tq: cannot list the queue's workers: %s", error.message)
             if unserved_s > self._grace_s:
                 UNSERVED.add(self._address)
             else:

@@ -125,3 +125,34 @@ def test_guides_status_route_reports_a_problem(tmp_path, monkeypatch):
         (tmp_path / name).write_text(GUIDE_FILES[name])
     done = run_script(tmp_path, STATUS_CHECK)
     assert done.returncode == 0, done.stderr
+
+
+LATE_LOGGING = """
+import logging.config, threading
+from tq import App
+from tq.app.embedded import problem_watch
+
+problem_watch.FIRST_CHECK_S = problem_watch.CHECK_S = 0.3
+app, loggers, has_problem = App(edition=2027), set(), threading.Event()
+app.task(name="known")(lambda: None)
+queue = app.embedded("queue", resources={"unused": 1})
+
+class Recorder(logging.Handler):
+    def emit(self, record):
+        loggers.add(record.name)
+        if record.name == "tq.problems":
+            has_problem.set()
+
+logging.config.dictConfig({"version": 1, "handlers": {"all": {"()": Recorder}}, "root": {"handlers": ["all"]}})
+queue.start()
+app.client.submit("stranded", b"")
+has_problem.wait()
+print(*sorted(loggers))
+"""
+
+
+@pytest.mark.release
+def test_later_dict_config_does_not_disable_the_loggers(tmp_path):
+    with App().embedded(tmp_path / "queue", concurrency=0):
+        done = run_script(tmp_path, LATE_LOGGING)
+    assert {"tq.embedded", "tq.problems"} <= set(done.stdout.split()), done.stderr
