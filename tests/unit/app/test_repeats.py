@@ -131,7 +131,7 @@ def test_a_batch_keeps_the_outcomes_of_its_other_tasks(broker, monkeypatch):
 
 def test_the_error_names_what_differs(app):
     with request("acme"):
-        keyed(app).submit(1)
+        existing = keyed(app).submit(1)
     for tenant, task, order, part in [
         ("globex", keyed(app), 1, "headers.baggage"),
         ("acme", keyed(app), 2, "payload"),
@@ -141,6 +141,8 @@ def test_the_error_names_what_differs(app):
             task.submit(order)
         assert error.value.detail["differs"] == [part]
         assert ("timestamp" in error.value.message) == (part == "payload")
+        assert ("use the existing task" in error.value.message) == (part == "timeout")
+        assert task.handle(error.value.detail["id"]).id == existing.id
 
 
 def test_only_traces_are_ignored_if_the_existing_task_is_purged(broker):

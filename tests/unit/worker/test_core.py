@@ -452,6 +452,7 @@ def test_drain_releases_a_result_rejected_by_a_full_disk() -> None:
     assert broker.serve([], 4_000) == []
     (message,) = broker.serve([], 1_001)
     assert isinstance(message, m.DeregisterWorker)
+    assert any("--drain" in values.get("hint", "") for _event, values in rig.log_events)
 
 
 def test_child_crash_abandons_only_its_own_lease() -> None:

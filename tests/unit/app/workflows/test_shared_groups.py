@@ -92,6 +92,15 @@ def test_each_caller_gets_its_own_order(broker, caller, first, second):
     assert len(runs) == len(set(runs))
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_conflict_names_the_size_limit_only_for_a_workflow_that_is_sent_in_parts(broker, monkeypatch, count):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
+    prices(["tea", "rice", "salt"]).submit()
+    with pytest.raises(Conflict) as error:
+        prices(["tea", "rice", "salt"][:count]).submit()
+    assert ("as_completed" in error.value.message) == (count == 3)
+
+
 def test_each_order_has_one_id_up_to_the_limit(broker, monkeypatch):
     monkeypatch.setattr(limits, "GROUP_ORDERS_MAX", 1)
     ids = [prices(items).submit().id for items in (FIRST, REVERSED, FIRST, REVERSED)]
