@@ -141,7 +141,6 @@ def test_the_error_names_what_differs(app):
             task.submit(order)
         assert error.value.detail["differs"] == [part]
         assert ("timestamp" in error.value.message) == (part == "payload")
-        assert ("use the existing task" in error.value.message) == (part == "timeout")
         assert task.handle(error.value.detail["id"]).id == existing.id
 
 

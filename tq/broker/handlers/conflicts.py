@@ -21,11 +21,6 @@ PAYLOAD_HINT: Final = (
     ". A repeat's payload differs if an argument contains a generated value, such as a model's default timestamp or "
     "ID, or if the app's codec or edition has changed. A new key or ID would then run the task twice"
 )
-OPTIONS_HINT: Final = (
-    ". If this is the same call and you have edited the task's options since, use the existing task, whose ID is in "
-    "the error's detail. A new key or ID would run the task twice"
-)
-EDITABLE_OPTIONS: Final = frozenset({"priority", "result_ttl", "retry", "timeout"})
 
 
 def explain_conflicts(replica: Replica, specs: Sequence[bytes], items: list[Any]) -> list[Any]:
@@ -45,5 +40,5 @@ def explain_conflicts(replica: Replica, specs: Sequence[bytes], items: list[Any]
 def _with_parts(error: TqError, parts: list[str]) -> Conflict:
     shown = [part[:PART_CHARS_MAX] for part in parts[:PARTS_MAX]]
     names = ", ".join(["the payload (arguments)" if part == "payload" else f"`{part}`" for part in shown])
-    hint = PAYLOAD_HINT if "payload" in shown else OPTIONS_HINT if EDITABLE_OPTIONS.issuperset(parts) else ""
+    hint = PAYLOAD_HINT if "payload" in shown else ""
     return Conflict(f"{error.message}. The tasks differ in {names}{hint}", detail={**error.detail, "differs": shown})
