@@ -25,6 +25,7 @@ from tq.revision import revision
 
 def prepare(directory: Path, commit: str) -> None:
     """Create a checkout of the release in which only the ``tq`` package is current."""
+    directory.chmod(0o755)  # Some tests run tq as another user.
     released.unpack(directory, commit, ".")
     shutil.rmtree(directory / "tq")
     shutil.copytree(released.ROOT / "tq", directory / "tq")
