@@ -45,6 +45,24 @@ def test_silent_worker_keeps_its_task_only_if_it_is_alive_and_debugged(
     assert sorted(os.listdir(tmp_path / "workers")) == ["._worker", "worker"]
 
 
+def create_attempt(is_lost):
+    return SimpleNamespace(id=TASK, fence=1, is_abandoned=is_lost, context=SimpleNamespace(lost=is_lost))
+
+
+@pytest.mark.parametrize(
+    ("was_seen", "is_lost", "is_reported"),
+    [
+        pytest.param(False, True, True, id="it began just before the pause"),
+        pytest.param(False, False, False, id="it began just after the pause"),
+        pytest.param(True, True, False, id="it was lost before the pause"),
+    ],
+)
+def test_first_poll_after_a_pause_judges_an_attempt_that_had_no_lease_before(was_seen, is_lost, is_reported):
+    detector, running = PauseDetector(99_750), [create_attempt(is_lost)]
+    assert not detector.poll(100_000, SESSION, running if was_seen else [], SLACK_MS)
+    assert detector.poll(145_000, b"new", running, SLACK_MS) == is_reported
+
+
 @pytest.mark.parametrize(
     ("pause_ms", "has_task", "later_session", "is_lost", "reports"),
     [
@@ -56,13 +74,13 @@ def test_silent_worker_keeps_its_task_only_if_it_is_alive_and_debugged(
     ],
 )
 def test_pause_is_reported_once_if_it_cost_a_lease(pause_ms, has_task, later_session, is_lost, reports):
-    detector, context = PauseDetector(), SimpleNamespace(id_bytes=TASK, lost=False)
-    running = [context] if has_task else []
+    detector, attempt = PauseDetector(99_750), create_attempt(is_lost=False)
+    running = [attempt] if has_task else []
     assert not detector.poll(100_000, SESSION, running, SLACK_MS)
     now_ms = 100_000 + pause_ms
     assert not detector.poll(now_ms, SESSION, running, SLACK_MS)
     assert detector.is_suspect(TASK) == (has_task and pause_ms >= SLACK_MS)
-    context.lost = is_lost
+    attempt.context.lost = is_lost
     assert sum(detector.poll(now_ms + ms, later_session, [], SLACK_MS) for ms in range(250, 20_000, 250)) == reports
     assert not detector.poll(now_ms + 20_000, b"later", [], SLACK_MS)
     assert not detector.is_suspect(TASK)
