@@ -21,6 +21,7 @@ def test_libraries_behave_as_in_plain_python() -> None:
         "-q",
         "-p",
         "no:cacheprovider",
+        "--pythonwarnings=ignore::UserWarning:pymongo.ocsp_support",  # It imports deprecated parts of cryptography.
         str(Path(__file__).with_name("census.py")),
     ]
     environment = {**os.environ, "no_proxy": "*", "AWS_EC2_METADATA_DISABLED": "true"}
