@@ -22,6 +22,7 @@ REAL_TIME = [
     "tests/integration/cluster/*",
     "tests/system/deploy/*",
     "tests/tools/peers/embedded/measure.py",
+    "tests/tools/peers/embedded/work.py",
     "tests/tools/peers/tasks.py",
     "tests/tools/sizing.py",
     "tests/tools/soak/*",
