@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from tests.integration.upgrade import released
 from tests.support.fault_injection.machine import Machine, Machines, skip_reason
 from tests.tools.torture.failed import TortureFailed
+from tests.tools.torture.final_state import digest_at_newest_index
 from tests.tools.torture.hosts import Hosts
 from tests.tools.torture.links import Links, Proxies
 from tests.tools.torture.node_pool import NodePool
 from tq import Client
 from tq.bench.processes import Broker, Sandbox, Settings
 from tq.errors import TqError
-from tq.store.digest import state_digest
-from tq.store.lmdb_store import LmdbStore
-from tq.system import RealClock, RealDisk
 
 SETTINGS = {
     "leases": {"lease_ms": 2_000, "heartbeat_ms": 500, "session_ms": 2_000, "crashes_max": 20},
@@ -27,13 +25,10 @@ SETTINGS = {
 LOG_KEEP_BYTES = 1 << 20  # a few seconds of log, so that a longer outage requires a snapshot
 INSTALLED = "snapshot installed"
 DISAGREED = "replicas disagree"
-STORE = "store"
 READY_SECONDS_MAX = 60.0
 HEALED_SECONDS_MAX = 20.0
 CAUGHT_UP_SECONDS_MAX = 45.0
-SETTLED_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 40.0
-SETTLE_TRIES = 5
 
 
 class Group:
@@ -177,50 +172,9 @@ class Group:
             if broker.exit_code != 0:
                 raise TortureFailed(f"{broker.name} exited with status {broker.exit_code}\n{broker.tail()}")
 
-    def stop_and_compare(self, log: Callable[[str], None]) -> tuple[int, set[bytes]]:
-        """Stop all nodes, and return their applied index and the set of their digests, which should have one element.
-
-        A stopping leader transfers leadership, so a node can apply the new leader's entries while the others are
-        already stopping. In that case, restart all nodes and try again, and stop the followers first.
-        """
-        for attempt in range(SETTLE_TRIES):
-            self._settle()
-            if attempt:
-                for follower in [broker for broker in self.brokers if not broker.is_leader()]:
-                    follower.stop()
-            self.stop()
-            states = [_state(broker) for broker in self.brokers]
-            indexes = {index for index, _digest in states}
-            if len(indexes) == 1:
-                return states[0][0], {digest for _index, digest in states}
-            log(f"  stopped at different indexes: {sorted(indexes)}")
-            self.start()
-        raise TortureFailed("the nodes never stopped at one index")
-
-    def _settle(self) -> None:
-        """Wait until all nodes have applied the whole log, and it has stopped growing."""
-        if len(self.brokers) == 1:
-            return
-        deadline = time.monotonic() + SETTLED_SECONDS_MAX
-        positions = None
-        with Client(self.addresses) as client:
-            while True:
-                nodes = client.cluster_status()["nodes"]
-                previous, positions = positions, {(node.get("applied"), node.get("last")) for node in nodes}
-                if all(node["reachable"] for node in nodes) and len(positions) == 1 and positions == previous:
-                    return
-                if time.monotonic() > deadline:
-                    raise TortureFailed(f"the nodes did not reach the same index: {nodes}")
-                time.sleep(0.1)
-
-
-def _state(broker: Broker) -> tuple[int, bytes]:
-    """Return the applied index and the state digest of a stopped node."""
-    disk = RealDisk(str(broker.data))
-    disk.lock()
-    store = LmdbStore.open(disk, STORE, RealClock())
-    try:
-        return store.checkpointed_index, state_digest(store.txn)
-    finally:
-        store.close()
-        disk.unlock()
+    def stop_and_compare(self) -> tuple[int, set[bytes]]:
+        """Stop all nodes, and return an index and the set of their digests there, which should have one element."""
+        if len(self.brokers) > 1:
+            self._catch_up()
+        self.stop()
+        return digest_at_newest_index([broker.data for broker in self.brokers])

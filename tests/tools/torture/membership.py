@@ -111,8 +111,9 @@ class Operator:
         self._log(f"  {node.name} {outcome} after {count} faults ({kind}): {node.last_line()}")
         if not node.alive and not corruption.names_remedy(node.tail(3)):
             doctor = self._run("doctor", "--deep", *self._config_option(node), "--brokers", self._group.addresses)
-            if not corruption.names_remedy(doctor.tail()):
-                raise TortureFailed(f"{node.name} stopped without an explanation\n{node.tail()}\n{doctor.tail()}")
+            findings = doctor.log.read_text("utf-8")
+            if not corruption.names_remedy(findings):
+                raise TortureFailed(f"{node.name} stopped without an explanation\n{node.tail()}\n{findings}")
         repair = self._repair(node)
         shutil.rmtree(node.data / "lost-1")
         self._group.expected_disagreements += self._group.count_logged(DISAGREED) - disagreements

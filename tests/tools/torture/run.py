@@ -166,7 +166,7 @@ def torture(
             report.breaches += [*round_.orders, *round_.hung()]
             report.fence_floor = max(report.fence_floor, highest_fence(history))
             log(f"round {report.rounds}: {len(history.finals)} tasks, {len(report.breaches)} breaches")
-        index, digests = group.stop_and_compare(log)
+        index, digests = group.stop_and_compare()
         report.snapshots = group.count_logged(INSTALLED)
         if false_alarms := group.count_logged(DISAGREED) - group.expected_disagreements:
             report.breaches.append(Violation("state", "the logs", f"intact nodes disagreed {false_alarms} times"))
