@@ -221,6 +221,14 @@ def test_downloads_never_wait_or_run_as_pages(site: Site, client: Client) -> Non
     assert "/stream" not in site(f"/tasks/{later}").text
 
 
+@pytest.mark.parametrize(
+    ("user", "status"),
+    [("AnonymousUser", 403), ("None", 403), ("none", 200), ("AnonymousUser2", 200), ("Nonesuch", 200)],
+)
+def test_anonymous_user_as_a_string_is_rejected(site: Site, user: str, status: int) -> None:
+    assert site("/tasks", user=user).status_code == status
+
+
 def test_changes_name_the_person_as_text(site: Site, client: Client) -> None:
     id, user = finish(client, "audited", HOSTILE), f"{HOSTILE} for 10.0.0.1 via admin\nuser root"
     assert site("/do/retry_task", {"id": id}, user=user).status_code == 303
