@@ -121,7 +121,7 @@ def _format_value(value: object) -> str:
         value = mask_secrets(value)
     if isinstance(value, (str, bytes)):
         value = value[:SHOWN_CHARS_MAX]
-    shown = _REPR.repr_instance(value, 1)
+    shown = mask_secrets(_REPR.repr_instance(value, 1))  # A container can hold an API key too.
     # reprlib returns this placeholder if __repr__ raises, as it does for an integer with thousands of digits.
     if shown == f"<{type(value).__name__} instance at {id(value):#x}>":
         return f"a value of type {type(value).__name__} that cannot be shown"

@@ -22,12 +22,15 @@ def check_announced_address(
     Return None if the address leads to this cluster. Also return None, without checking, if the node is unreachable or
     is the only node.
     """
+    from tq.protocol.connection_url import with_access_of
+
     nodes = status["nodes"]
     address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)
     if not address or len(nodes) == 1:
         return None
     try:
-        with connect(context, attrs.evolve(common, brokers=address, timeout=TIMEOUT_S)) as client:
+        brokers = with_access_of(common.brokers, address)
+        with connect(context, attrs.evolve(common, brokers=brokers, timeout=TIMEOUT_S)) as client:
             responder = client.cluster_status()["cluster"]
     except (Unauthenticated, PermissionDenied):
         return None  # A broker responded. A new member may not have received the keys yet.

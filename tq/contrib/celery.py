@@ -49,6 +49,7 @@ from tq.contrib.celery_options import (
 from tq.contrib.celery_priorities import PRIORITY_STEP
 from tq.contrib.celery_results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS, AsyncResult
 from tq.errors import ConfigError, NotFound, NotInHandler, Unsupported
+from tq.protocol.addresses import mask_brokers
 from tq.verdicts import RetryAfter
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
@@ -150,8 +151,8 @@ class Celery(CeleryEmulation, CopiedByReference):
             )
         if broker is not None and "://" in broker and not broker.startswith("tqs://"):
             raise ConfigError(
-                f"broker={broker!r} is not a tq broker address. Pass the addresses of tq's own brokers, such as "
-                '"127.0.0.1:7379"'
+                f"broker={mask_brokers(broker)!r} is not a tq broker address. Pass the addresses of tq's own brokers, "
+                'such as "127.0.0.1:7379"'
             )
         if backend is not None:
             raise ConfigError(f"backend={backend!r} is not supported, because tq's brokers store results. Remove it")

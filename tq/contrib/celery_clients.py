@@ -10,7 +10,8 @@ from urllib.parse import unquote
 from tq.client.sync_client import Client
 from tq.contrib import celery_gevent
 from tq.errors import ConfigError
-from tq.util.redact import mask_secrets
+from tq.protocol.addresses import is_secure, mask_brokers, parse
+from tq.protocol.connection_url import parse_ca
 
 CLIENT_OPTIONS: Final = ("api_key", "ca_file", "insecure", "timeout")
 """The keys of ``broker_transport_options`` and ``result_backend_transport_options`` that are passed to ``Client``."""
@@ -75,15 +76,27 @@ def get_backend_options(conf: Any, url: str) -> dict[str, Any]:
     environment specify. Another cluster must not receive the broker's key.
     """
     brokers, access = get_broker_access(conf)
-    if brokers is None or _list_locations(brokers).isdisjoint(_list_locations(parse_url(url)[0])):
+    backend = parse_url(url)[0]
+    if brokers is None or not _is_same_cluster(brokers, backend):
         access = {}
+    elif parse_ca(backend) not in (None, parse_ca(brokers)):
+        access.pop("ca_file", None)
     inherited = {name: value for name, value in access.items() if not any(map(os.getenv, _VARIABLES.get(name, ())))}
     return inherited | dict(conf.get("result_backend_transport_options") or {})
 
 
-def _list_locations(brokers: str) -> set[tuple[str, str]]:
-    scheme, _, locations = brokers.partition("://")
-    return {(scheme, location) for location in locations.split(",")}
+def get_backend_url(conf: Any, url: str) -> str:
+    """Return the result backend's ``url``, with the broker URL's CA if it may inherit that URL's API key."""
+    brokers, backend = get_broker_access(conf)[0], parse_url(url)[0]
+    if not brokers or not _is_same_cluster(brokers, backend) or parse_ca(backend) is not None:
+        return url
+    return url if (ca := parse_ca(brokers)) is None else f"{url}?ca={ca}"
+
+
+def _is_same_cluster(brokers: str, backend: str) -> bool:
+    if not brokers or not backend:  # A URL without a host stands for TQ_BROKERS.
+        return brokers == backend
+    return is_secure(brokers) == is_secure(backend) and not set(parse(brokers)).isdisjoint(parse(backend))
 
 
 def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:
@@ -98,7 +111,7 @@ def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -
 
 
 def parse_url(url: str) -> tuple[str, str | None]:
-    """Split ``tqs://:KEY@host:7379,host:7379`` into the addresses with their scheme, and the API key.
+    """Split ``tqs://:KEY@host:7379,host:7379`` into the addresses with their scheme and CA, and the API key.
 
     Several URLs may be separated by semicolons.
     """
@@ -108,6 +121,7 @@ def parse_url(url: str) -> tuple[str, str | None]:
         if not separator or scheme not in ("tq", "tqs"):
             raise ConfigError(f"{redact_url(url)!r} is not a tq URL. Use tq://host:7379, or tqs://host:7379 for TLS")
         credentials, _, location = rest.rpartition("@")
+        location, mark, query = location.partition("?")
         location, slash, database = location.rstrip("/").partition("/")
         if slash:
             raise ConfigError(
@@ -115,7 +129,7 @@ def parse_url(url: str) -> tuple[str, str | None]:
                 "apps apart, give each app its own task_default_queue"
             )
         schemes.add(scheme)
-        locations.append(location)
+        locations.append(location + mark + query)
         key = key or unquote(credentials.rpartition(":")[2]) or None
     location = ",".join(filter(None, locations))
     scheme = "tqs" if "tqs" in schemes else "tq"  # If one URL asks for TLS, all brokers use it.
@@ -129,5 +143,5 @@ def redact_url(url: str, mask: str = "**") -> str:
     for single_url in url.split(";"):
         scheme, _, rest = single_url.partition("://")
         credentials, at, location = rest.rpartition("@")
-        redacted.append(f"{scheme}://{':' + mask + at if credentials else ''}{mask_secrets(location)}")
+        redacted.append(f"{scheme}://{':' + mask + at if credentials else ''}{mask_brokers(location)}")
     return ";".join(redacted)

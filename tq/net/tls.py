@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import socket
 import ssl
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from tq.errors import ConfigError
 from tq.model import verify_codes
 from tq.protocol.addresses import Address, format_address
+from tq.protocol.connection_url import SYSTEM_CA
 from tq.protocol.frames import WEB_SERVER_MESSAGE
 from tq.util import user_files
 
@@ -24,6 +26,10 @@ T = TypeVar("T")
 
 UNTRUSTED_CA: Final = (
     "is not signed by a trusted CA. Specify the cluster's CA certificate with ca_file=, TQ_CA_FILE or --ca-file"
+)
+UNTRUSTED_BY_URL: Final = (
+    "is not signed by a CA in the connection URL's ?ca=, which overrides TQ_CA_FILE. Check that the URL is for this "
+    "cluster. After a CA rotation, get a new URL with `tq keys rotate NAME --url`"
 )
 MISSING_ISSUER: Final = (
     f"{UNTRUSTED_CA}. If you already did, append the missing intermediate certificate to the broker's certificate file"
@@ -44,6 +50,9 @@ PLAINTEXT_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTT
 """OpenSSL's error reasons for a response that is not TLS."""
 HTTP_VERSIONS: Final = (b"1.0", b"1.1")
 """The bytes that follow "HTTP/" in a web server's response."""
+
+URL_CA_CHARS_MAX: Final = 8_000
+"""The longest ``?ca=`` that tq prints. A bundle of public CAs would not fit in an environment variable."""
 
 PEER_PORT_ALERT: Final = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 """The alert that the peer port sends after the handshake, because only nodes must present a certificate."""
@@ -92,11 +101,25 @@ def _derive_socket_class(base: type[ssl.SSLSocket]) -> type[ssl.SSLSocket]:
 class ClientTls:
     """A client's TLS context, which is rebuilt when its CA file changes."""
 
-    def __init__(self, ca_file: str | None) -> None:
-        """Load the trusted CAs from ``ca_file``, or use the system's CAs if it is None. Raises ConfigError."""
+    def __init__(self, ca_file: str | None, url_ca: str | None = None) -> None:
+        """Trust only the CAs in ``ca_file``, or else in a URL's ``?ca=``, or else the system's. Raises ConfigError."""
+        self.uses_url_ca = ca_file is None and url_ca is not None
         self._ca_file = ca_file
-        self._ca_data = None if ca_file is None else _read_ca_file(ca_file)
+        self._ca_data = _decode_url_ca(url_ca) if ca_file is None else _read_ca_file(ca_file)
         self._context = _create_context(ca_file, self._ca_data)
+
+    def format_url_ca(self) -> str:
+        """Return the trusted CAs for ``?ca=``, as base64url DER certificates joined by dots. Raises ConfigError."""
+        if self._ca_data is None:
+            return SYSTEM_CA
+        certificates = self._context.get_ca_certs(binary_form=True)
+        text = ".".join(base64.urlsafe_b64encode(der).decode().rstrip("=") for der in certificates)
+        if not 0 < len(text) <= URL_CA_CHARS_MAX:
+            raise ConfigError(
+                f"cannot create a connection URL, because {self._ca_file or '?ca='} has {'too many' if text else 'no'} "
+                "CA certificates. Pass a file with only the cluster's CA as --ca-file"
+            )
+        return text
 
     def wrap(self, sock: socket.socket, address: Address) -> ssl.SSLSocket:
         """Wrap a connected socket. The caller performs the handshake."""
@@ -111,6 +134,22 @@ class ClientTls:
         if ca_data != self._ca_data:
             self._context = _create_context(ca_file, ca_data)
             self._ca_data = ca_data
+
+
+def _decode_url_ca(text: str | None) -> bytes | None:
+    """Return the certificates in ``?ca=`` as PEM, or None for the system's CAs."""
+    if text is None or text == SYSTEM_CA:
+        return None
+    try:
+        certificates = [base64.b64decode(part + "=" * (-len(part) % 4), b"-_", True) for part in text.split(".")]
+        for certificate in certificates:  # OpenSSL can ignore a corrupt certificate that follows a valid one.
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
+    except (ValueError, ssl.SSLError) as error:
+        raise ConfigError(
+            "?ca= in the connection URL is not a valid certificate. Check that the whole URL was copied from "
+            "`tq keys create --url`. To use a CA file instead, remove ?ca= and set TQ_CA_FILE"
+        ) from error
+    return "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()
 
 
 def _read_ca_file(ca_file: str) -> bytes:
@@ -135,7 +174,9 @@ def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContex
     return context
 
 
-def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes: bytes) -> ConfigError | None:
+def translate_handshake_error(
+    error: ssl.SSLError, address: Address, next_bytes: bytes, *, uses_url_ca: bool
+) -> ConfigError | None:
     """Return a ConfigError that explains a failed handshake, or None if a retry may succeed.
 
     ``next_bytes`` are those after the five bytes that OpenSSL read as a record header. If the peer is a web server,
@@ -143,6 +184,8 @@ def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes:
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         problem = CERTIFICATE_PROBLEMS.get(error.verify_code, f"cannot be used: {error.verify_message}")
+        if uses_url_ca and error.verify_code in (*verify_codes.NO_ISSUER, *verify_codes.UNTRUSTED):
+            problem = UNTRUSTED_BY_URL
         return ConfigError(f"the certificate of {format_address(address)} {problem}")
     if next_bytes in HTTP_VERSIONS:
         return ConfigError(f"{format_address(address)}: {WEB_SERVER_MESSAGE}")

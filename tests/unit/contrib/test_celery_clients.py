@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from celery import Celery
+from kombu.utils.url import maybe_sanitize_url
 
 from tq.auth import api_keys
-from tq.contrib.celery_clients import redact_url
+from tq.contrib.celery_clients import get_backend_options, parse_url, redact_url
+from tq.protocol.connection_url import format_url, parse_ca
 from tq.sim.random import SeededRandom
 
 
@@ -16,3 +19,28 @@ def test_api_key_is_redacted_anywhere_in_a_url(url: str) -> None:
     shown = redact_url(url.format(key, key))
     assert secret not in shown
     assert shown.startswith("tq://")
+
+
+@pytest.mark.parametrize("broker", ["tqs://:key@a,b?ca=A", "tqs://:key@a,b/?ca=A", "tqs://:key@a?ca=A;tqs://b"])
+@pytest.mark.parametrize(
+    ("backend", "key", "ca"),
+    [
+        ("tqs://a", "key", "A"),
+        ("tqs://b:7379/", "key", "A"),
+        ("tqs://b;tqs://c", "key", "A"),
+        ("tqs://b?ca=B", "key", "B"),
+        ("tqs://c", None, None),
+        ("tq://a", None, None),
+        ("tq://", None, None),
+    ],
+)
+def test_backend_inherits_the_ca_with_the_key(broker: str, backend: str, key: str | None, ca: str | None) -> None:
+    app = Celery(broker=broker, backend=backend, set_as_current=False)
+    assert get_backend_options(app.conf, backend).get("api_key") == key
+    assert parse_ca(parse_url(app.backend.as_uri(include_password=True))[0]) == ca
+
+
+def test_kombu_can_mask_a_url_with_several_brokers() -> None:
+    masked = maybe_sanitize_url(format_url([("broker1", 7379), ("broker2", 7379)], "system", ":secret"))
+    assert "broker2" in masked
+    assert "secret" not in masked

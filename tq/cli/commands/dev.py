@@ -135,7 +135,7 @@ def run(
     from tq.devserver.run import DevOptions, Hooks, control_node, main
     from tq.errors import ConfigError
     from tq.observability import log_setup
-    from tq.protocol.addresses import is_embedded
+    from tq.protocol.addresses import is_embedded, mask_brokers
     from tq.util.app_loading import EMBEDDED_UNDER_DEV
 
     if is_embedded(address := os.environ.get("TQ_BROKERS")):
@@ -143,7 +143,7 @@ def run(
     if kill is not None or start is not None:
         if kill is not None and start is not None:
             raise typer.BadParameter("--kill and --start cannot be combined")
-        brokers = listen or os.environ.get("TQ_BROKERS") or f"127.0.0.1:{limits.PORT_CLIENT}"
+        brokers = listen or mask_brokers(address or "") or f"127.0.0.1:{limits.PORT_CLIENT}"
         echo(control_node(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
         return
     if nodes not in CLUSTER_SIZES:

@@ -109,12 +109,13 @@ def web(
     """Serve the web UI and the HTTP API until the process receives SIGTERM or you press Ctrl-C.
 
     If the brokers require authentication, each request must include an API key. If you pass --api-key-file, that key is
-    used for every request that has no key of its own.
+    used for every request that has no key of its own. A key in the broker address or the environment is never used.
 
     Example: tq web --brokers broker1:7379,broker2:7379 --host tq.example
     """
     from tq.config import HttpSection, split_commas
     from tq.observability import log_setup
+    from tq.protocol.addresses import parse_userinfo
     from tq.web.server import Settings, main
 
     if log_format == "json":
@@ -155,6 +156,8 @@ def web(
         proxies=split_commas(http.proxies),
         admin_key_path=_open_embedded_queue(brokers, has_visitor_key=access.get("api_key") is not None),
     )
+    if parse_userinfo(brokers or "") and settings.visitor_key is None:
+        print_message("The API key in the broker address is not used. Each visitor signs in with their own key")
     if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]
     elif listen:

@@ -35,7 +35,7 @@ from tq.client.clock import SteadyClock
 from tq.client.models import TaskInfo
 from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
-from tq.contrib.celery_clients import get_backend_options, get_client, redact_url
+from tq.contrib.celery_clients import get_backend_options, get_backend_url, get_client, redact_url
 from tq.contrib.celery_transport import outbox_chords
 from tq.contrib.celery_transport.consumer import WORKER_LOST_ERROR
 from tq.contrib.celery_transport.endings import ENDING_KEY
@@ -90,7 +90,7 @@ class Results(KeyValueStoreBackend):
     supports_failure_expires = True
 
     def __init__(self, app: Any, url: str, **kwargs: Any) -> None:
-        super().__init__(app, url=url, **kwargs)
+        super().__init__(app, url=get_backend_url(app.conf, url), **kwargs)
         self._options = get_backend_options(app.conf, url)
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self._failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)

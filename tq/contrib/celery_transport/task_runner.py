@@ -39,6 +39,7 @@ from tq.contrib.celery_transport.time_limits import TimeLimits
 from tq.contrib.celery_transport.worker_hooks import is_revocation
 from tq.errors import ConfigError, TqError
 from tq.model.notices import NOTICE_QUEUE
+from tq.protocol.connection_url import parse_ca, with_access_of
 from tq.protocol.outcomes import build_failure
 from tq.verdicts import Snooze, Stopped
 from tq.worker.attempts.failure import Failure
@@ -80,8 +81,8 @@ class CeleryWorkerApp:
                 resources={},
             )
         self.queues = list(app.amqp.queues)
-        self.brokers, self.access = get_broker_access(app.conf)
-        self._has_tq_url = self.brokers is not None
+        self._celery_brokers, self.access = get_broker_access(app.conf)
+        self._brokers = self._celery_brokers
         self._clients: dict[int, Client] = {}  # By process ID.
         self._worker_name = ""
         # The worker shares this record of the cluster's identity with Celery's own connections, so that they cannot
@@ -89,6 +90,16 @@ class CeleryWorkerApp:
         self.pins = PINS
         # The process from which the task processes are forked. `__enter__` starts it.
         self.fork_server: MainProcess | None = None
+
+    @property
+    def brokers(self) -> str | None:
+        """The worker's brokers. Addresses from ``--brokers`` receive the Celery URL's API key, and so also its CA."""
+        return self._brokers
+
+    @brokers.setter
+    def brokers(self, brokers: str) -> None:
+        has_ca = parse_ca(self._celery_brokers or "") is not None
+        self._brokers = with_access_of(self._celery_brokers, brokers) if has_ca else brokers
 
     def adjust_worker_settings(self, settings: WorkerSettings) -> WorkerSettings:
         """Make the worker handle the notices about its queues, and let revoked tasks finish."""
@@ -132,7 +143,7 @@ class CeleryWorkerApp:
         """
         app, name = self._celery, get_node_name()
         self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
-        if self._has_tq_url:
+        if self._celery_brokers is not None:
             self.fork_server.listen_for_commands(app, name, self._terminate)
 
     def __exit__(self, *error: object) -> None:

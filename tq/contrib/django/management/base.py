@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 from django.core.management.base import BaseCommand
 
+from tq.protocol.connection_url import warn_about_visible_key
 from tq.util.redact import create_argument_mask
 
 
@@ -20,3 +22,9 @@ class MaskingCommand(BaseCommand):  # type: ignore[misc]
             super().run_from_argv(argv)
         finally:
             stream.write = write  # type: ignore[method-assign]
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        brokers = options.get("brokers")
+        if isinstance(brokers, str) and any(brokers in argument for argument in sys.argv):  # Not from `call_command`.
+            warn_about_visible_key(brokers, self.stderr.write)
+        return super().execute(*args, **options)
