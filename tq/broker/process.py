@@ -104,6 +104,7 @@ class BrokerProcess:
             warnings.append(addresses.PLAINTEXT_WARNING)
         return {
             "warnings": warnings,
+            "urgent_warnings": self.certificates.expiry_warnings(within_s=0),
             "is_overheard": self.is_plaintext_exposed,
             "certificate_ends_s": self.certificates.expiry_times_s,
             "page": self.web_launcher.address,

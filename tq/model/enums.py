@@ -346,6 +346,7 @@ NODE_KEYS: Final = (
     "disagreements",
     "corrupt_nodes",
     "catch_up_targets",
+    "warning_levels",
 )
 """The keys of every node in the cluster status.
 

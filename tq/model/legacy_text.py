@@ -110,6 +110,14 @@ def read_failure_facts(traceback: str) -> FailureFacts:
     return FailureFacts(reason, REPLAYED_ERROR in traceback)
 
 
+# ---- Replies of nodes, up to 0.12.0 ----
+
+
+def is_expired_certificate(warning: str) -> bool:
+    """Return whether a node's warning reports an expired certificate."""
+    return warning.startswith("the certificate in tls.") and warning.endswith(" has expired. Issue a new one")
+
+
 # ---- Replies of nodes, up to 0.4.0 ----
 
 NOT_TRIED: Final = "not tried yet"

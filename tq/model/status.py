@@ -7,7 +7,7 @@ fewer, so code that reads a peer's or a broker's report must tolerate missing on
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class PeerState(TypedDict, total=False):
@@ -58,10 +58,15 @@ class JoiningNode(TypedDict):
     is_untried: NotRequired[bool]  # A member has not finished its first attempt to connect.
 
 
+WarningLevel = Literal["urgent", "warning", "note"]
+"""How serious a node's warning is. A note can also appear when nothing is wrong."""
+
+
 class ListenerStatus(TypedDict, total=False):
     """The state of a broker process's listeners. It is empty in the simulator."""
 
     warnings: list[str]
+    urgent_warnings: list[str]  # A subset of ``warnings``.
     is_overheard: bool  # Other machines can connect without TLS.
     certificate_ends_s: dict[str, float]
     page: str | None  # The web UI's URL.
@@ -172,6 +177,7 @@ class NodeStatus(TypedDict, total=False):
     page: str | None
     certificate_ends_ms: int | None
     warnings: list[str]
+    warning_levels: list[WarningLevel]  # By position, because older nodes show this field to restricted API keys.
     public_warnings: list[str]  # The warnings that a restricted API key may see. Only nodes exchange this field.
     clients_without_key: int
     without_leader_ms: int | None

@@ -159,3 +159,27 @@ def test_a_node_that_another_member_reaches_is_not_offered_for_removal() -> None
 def test_a_new_node_names_the_partner_that_it_waits_for(partner: dict[str, Any]) -> None:
     joining, _ = find_node_problems(cluster(*THREE, "joins", "joins", n5=partner))
     assert (joining.about, "n5" in joining.text) == ("n4", True)
+
+
+@pytest.mark.parametrize("reason", ["timed out", "No route to host", "Connection refused", "Name or service not known"])
+@pytest.mark.parametrize(
+    ("extra", "down"),
+    [((), "n3"), ((), "n2 n3"), (("spare",), "n3"), (("spare",), "n4"), (("leaves",), "n4"), (("votes",) * 2, "n3")],
+)
+def test_unreachable_node_may_be_partitioned(extra: tuple[str, ...], down: str, reason: str) -> None:
+    status = cluster(*THREE, *extra, **{name: {**DOWN, "reason": reason} for name in down.split()})
+    assert {"network" in problem.action for problem in find_node_problems(status)} == {True}
+
+
+@pytest.mark.parametrize(
+    ("warnings", "levels", "urgencies"),
+    [
+        (["a", "b", "c"], ["urgent", "warning", "note"], ["now", "today", "today"]),
+        (["a"], ["urgent", "note"], ["now"]),
+        (["a", "the certificate in tls.ca_file has expired. Issue a new one"], None, ["today", "now"]),
+        (["the certificate in tls.cert_file expires in 0 days. Issue a new one"], None, ["today"]),
+    ],
+)
+def test_urgency_of_warnings(warnings: list[str], levels: list[str] | None, urgencies: list[str]) -> None:
+    status = cluster(*THREE, n2={"warnings": warnings, "warning_levels": levels})
+    assert [problem.urgency for problem in find_node_problems(status)] == urgencies

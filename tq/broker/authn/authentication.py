@@ -430,6 +430,14 @@ class Authenticator:
         """The number of clients that are connected to this node without an API key."""
         return sum(len(self._requesters.get(keyless_id, ())) for keyless_id in KEYLESS_IDS)
 
+    def is_old_secret_in_use(self, key: StoredKey) -> bool:
+        """Return whether an open connection has presented the secret that a rotation of this key replaced."""
+        return any(
+            requester.principal.secret_hash == old_hash
+            for _scheme, old_hash, _until_ms in key.secrets[1:]
+            for requester in self._requesters.get(key.id, ())
+        )
+
     def last_used(self) -> dict[str, int]:
         """Return the wall time at which each key was last used. A key with an open connection is in use now."""
         now_ms = self._clock.wall_ms()

@@ -9,6 +9,7 @@ from tq.broker.authn.authentication import Authenticator
 from tq.broker.core.context import NodeContext
 from tq.broker.replica.replica import Replica
 from tq.model.legacy_text import EXPIRY_WARNING_PREFIX
+from tq.model.status import WarningLevel
 from tq.statemachine.access.keyring import ApiKey
 
 CHECK_INTERVAL_MS: Final = 60_000
@@ -54,6 +55,14 @@ class KeyExpiryMonitor:
             if key.ended_ms is None and key.expires_ms is not None and key.expires_ms <= horizon_ms
         ]
 
+    def _list_keys_with_old_secret_in_use(self) -> list[ApiKey]:
+        horizon_ms = self._replica.log_time.now_ms() + limits.KEY_EXPIRY_WARNING_MS
+        return [
+            key
+            for key in self._replica.applier.machine.keyring.active.values()
+            if self._authenticator.is_old_secret_in_use(key) and (key.next_expiry_ms or 0) <= horizon_ms
+        ]
+
     def public_warnings(self) -> list[str]:
         """Return the warnings that name no API key."""
         if not self._is_open_to_network:
@@ -62,15 +71,16 @@ class KeyExpiryMonitor:
             "auth.required is false, so every machine that can reach this broker has full access without an API key"
         ]
 
-    def warnings(self) -> list[str]:
-        """Return the current warnings, for the log and the cluster status."""
-        warnings = self.public_warnings()
-        expiring_names = sorted([key.name for key in self.expiring_keys()])
-        if expiring_names:
-            names = ", ".join(expiring_names[:NAMES_SHOWN]) + (", ..." if len(expiring_names) > NAMES_SHOWN else "")
-            warnings.append(
-                f"{EXPIRY_WARNING_PREFIX}{names}. Replace these API keys before then, or their clients will be rejected"
-            )
+    def warnings(self) -> dict[str, WarningLevel]:
+        """Return the current warnings and their levels, for the log and the cluster status."""
+        warnings: dict[str, WarningLevel] = dict.fromkeys(self.public_warnings(), "warning")
+        if names := _format_names(self.expiring_keys()):
+            advice = "Replace these API keys before then, or their clients will be rejected"
+            warnings[f"{EXPIRY_WARNING_PREFIX}{names}. {advice}"] = "warning"
+        # A client with a rotated key file keeps its connection too, so this must neither fail a check nor alert.
+        if names := _format_names(self._list_keys_with_old_secret_in_use()):
+            advice = "Restart those clients with the new secret, unless their key file already has it"
+            warnings[f"{EXPIRY_WARNING_PREFIX}the previous secret of {names}. {advice}"] = "note"
         return warnings
 
     def statistics(self) -> dict[str, int]:
@@ -83,3 +93,8 @@ class KeyExpiryMonitor:
             "without": authenticator.keyless_client_count,
             "ending": len(self.expiring_keys()),
         }
+
+
+def _format_names(keys: list[ApiKey]) -> str:
+    names = sorted(key.name for key in keys)
+    return ", ".join(names[:NAMES_SHOWN]) + (", ..." if len(names) > NAMES_SHOWN else "")

@@ -89,10 +89,14 @@ class CertificateMonitor:
 
     def warnings(self) -> list[str]:
         """Return warnings about certificates that have expired or expire soon, and about exposed private keys."""
-        warnings = tls.exposed_key_warnings(self._config.tls)
+        return tls.exposed_key_warnings(self._config.tls) + self.expiry_warnings(within_s=WARN_DAYS * DAY_S)
+
+    def expiry_warnings(self, *, within_s: float) -> list[str]:
+        """Return a warning for each certificate that has expired, or expires within this many seconds."""
+        warnings = []
         for key, expiry_s in self.expiry_times_s.items():
             remaining_s = expiry_s - self._clock.wall_ms() / 1000
-            if remaining_s < WARN_DAYS * DAY_S:
+            if remaining_s <= within_s:
                 when = "has expired" if remaining_s <= 0 else f"expires in {remaining_s / DAY_S:.0f} days"
                 warnings.append(f"the certificate in tls.{key} {when}. Issue a new one")
         return warnings

@@ -90,3 +90,27 @@ def test_exposed_node_without_keys_causes_a_warning() -> None:
     assert not settings.requires_api_keys
     assert "auth.required" in own_status(BrokerRig(settings=settings).connect())["warnings"][0]
     assert config.Config(cluster=config.ClusterSection(peers=peers)).requires_api_keys
+
+
+@pytest.mark.parametrize(
+    ("secret", "keep_ms", "levels"),
+    [("old", 60_000, ["note"]), ("new", 60_000, []), ("old", 0, []), ("old", 2 * limits.KEY_EXPIRY_WARNING_MS, [])],
+)
+def test_connection_with_an_expiring_secret_is_noted(secret: str, keep_ms: int, levels: list[str]) -> None:
+    rig = Guarded()
+    admin = rig.connect_with_key(ADMIN)
+    tenant = rig.connect_with_key(make_key(admin, "tenant", "read", seed=3, queues=["own"]))
+    old = make_key(admin, "billing", "submit")
+    new = api_keys.new(SeededRandom(2), old.id)
+    client = rig.connect_with_key(old)
+    admin.call(m.Keys, "rotate", {"key": "billing", "secret": ["sha256", new.hash], "keep_ms": keep_ms})
+    if secret == "new":
+        client.close()
+        client = rig.connect_with_key(new)
+    status = own_status(admin)
+    assert (status["warning_levels"], "billing" in str(status["warnings"])) == (levels, bool(levels))
+    assert "billing" not in str(own_status(tenant))
+    assert rig.broker.status.node_stats()["keys"]["ending"] == 0
+    client.close()
+    rig.settle()
+    assert own_status(admin)["warnings"] == []

@@ -216,3 +216,10 @@ def test_task_outside_its_declared_queue_is_reported() -> None:
         result = run(broker.client, "doctor")
     assert "publish_options" in result.stdout
     assert "billing" in result.stdout
+
+
+@pytest.mark.parametrize(("level", "exit_code"), [("note", 0), ("warning", 1), ("urgent", 1)])
+def test_only_a_nodes_note_passes(level: str, exit_code: int) -> None:
+    node = {**NODE, "warnings": ["xyzzy"], "warning_levels": [level]}
+    result = run(make_idle_client(cluster_status=status(node, *HEALTHY["nodes"][1:])), "doctor")
+    assert (result.exit_code, "xyzzy" in result.stdout) == (exit_code, True)
