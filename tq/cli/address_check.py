@@ -22,7 +22,7 @@ def check_announced_address(
     Return None if the address leads to this cluster. Also return None, without checking, if the node is unreachable or
     is the only node.
     """
-    from tq.protocol.connection_url import with_access_of
+    from tq.protocol.addresses import with_access_of
 
     nodes = status["nodes"]
     address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)

@@ -10,8 +10,7 @@ from urllib.parse import unquote
 from tq.client.sync_client import Client
 from tq.contrib import celery_gevent
 from tq.errors import ConfigError
-from tq.protocol.addresses import is_secure, mask_brokers, parse
-from tq.protocol.connection_url import parse_ca
+from tq.protocol.addresses import is_secure, mask_brokers, parse, parse_ca
 
 CLIENT_OPTIONS: Final = ("api_key", "ca_file", "insecure", "timeout")
 """The keys of ``broker_transport_options`` and ``result_backend_transport_options`` that are passed to ``Client``."""

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tq.errors import ConfigError
 from tq.model import verify_codes
-from tq.protocol.addresses import Address, format_address
-from tq.protocol.connection_url import SYSTEM_CA
+from tq.protocol.addresses import SYSTEM_CA, Address, format_address
 from tq.protocol.frames import WEB_SERVER_MESSAGE
 from tq.util import user_files
 

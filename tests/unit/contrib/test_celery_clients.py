@@ -8,7 +8,7 @@ from kombu.utils.url import maybe_sanitize_url
 
 from tq.auth import api_keys
 from tq.contrib.celery_clients import get_backend_options, parse_url, redact_url
-from tq.protocol.connection_url import format_url, parse_ca
+from tq.protocol.addresses import format_url, parse_ca
 from tq.sim.random import SeededRandom
 
 

@@ -6,8 +6,7 @@ import pytest
 
 from tq.errors import InvalidRequest
 from tq.net.options import ConnectionOptions
-from tq.protocol.addresses import mask_brokers, parse
-from tq.protocol.connection_url import format_url, parse_ca, with_access_of, without_credentials
+from tq.protocol.addresses import format_url, mask_brokers, parse, parse_ca, with_access_of, without_credentials
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ from tq.contrib.celery_transport.time_limits import TimeLimits
 from tq.contrib.celery_transport.worker_hooks import is_revocation
 from tq.errors import ConfigError, TqError
 from tq.model.notices import NOTICE_QUEUE
-from tq.protocol.connection_url import parse_ca, with_access_of
+from tq.protocol.addresses import parse_ca, with_access_of
 from tq.protocol.outcomes import build_failure
 from tq.verdicts import Snooze, Stopped
 from tq.worker.attempts.failure import Failure

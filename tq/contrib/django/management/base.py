@@ -7,7 +7,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from tq.protocol.connection_url import warn_about_visible_key
+from tq.protocol.addresses import warn_about_visible_key
 from tq.util.redact import create_argument_mask
 
 
