@@ -54,7 +54,9 @@ NINTH = Release("12940072", 10, has_workflows=True, has_steps=True, has_worker_m
 TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.11.0: embedded mode, `update`
 ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH]
+# 0.12.0: stored logs
+TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH]
 PREVIOUS = RELEASES[-1]
 
 
