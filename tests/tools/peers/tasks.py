@@ -1,7 +1,7 @@
 """Compares task queues with tasks that receive 1 KB of JSON and do no work.
 
-In every system, an accepted task is on disk. Redis syncs its log before each response, as tq does. RabbitMQ uses a
-quorum queue, or publisher confirms with Celery.
+Ratios compare only systems in which an accepted task is on disk. Redis syncs its log before each response, as tq does.
+RabbitMQ uses a quorum queue, or publisher confirms with Celery.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -38,32 +39,53 @@ COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Worker throughput (tasks/s)"
 
 @attrs.frozen
 class Peer:
-    """A system to measure. The report lists the versions of ``packages``."""
+    """A system to measure.
+
+    Attributes:
+        packages: The packages whose versions the report lists.
+        settings: Alternative options for ``worker``. Latency is measured with the first, because it needs only one
+            free slot, and throughput with the fastest.
+    """
 
     name: str
     module: str
     worker: list[str]
     broker: Callable[[Sandbox], str]
     packages: tuple[str, ...] = ()
+    settings: tuple[str, ...] = ("",)
+    syncs_every_write: bool = True
 
 
 def comparisons() -> list[list[Peer]]:
     """Return the groups of systems that are measured alternately. The first system of each group uses tq."""
-    celery = [str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR", "-c", "2"]
-    dramatiq = [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2", "--threads", "4"]
-    huey = [str(BIN / "huey_consumer"), "tests.tools.peers.on_huey.huey", "-w", "4"]
-    rq = [str(BIN / "rq"), "worker-pool", "default", "-n", "2", "--worker-class", "rq.SimpleWorker"]
+    celery = partial(
+        Peer,
+        module="on_celery",
+        worker=[str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR"],
+        packages=("celery",),
+        settings=("-c 2", "-c 2 --prefetch-multiplier 64", "-c 8 --prefetch-multiplier 16"),
+    )
+    huey = partial(
+        Peer,
+        module="on_huey",
+        worker=[str(BIN / "huey_consumer"), "tests.tools.peers.on_huey.huey", "--quiet"],
+        packages=("huey",),
+        settings=("-w 4", "-w 4 -k process", "-w 16 -k process", "-w 32 -k process"),
+    )
+    dramatiq = [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2"]
+    rq = [str(BIN / "rq"), "worker-pool", "default", "--quiet", "--worker-class", "rq.SimpleWorker"]
     return [
         [
-            Peer("Celery on tq", "on_celery", celery, lambda sandbox: f"tq://{tq(sandbox, 1)}"),
-            Peer("Celery on Redis", "on_celery", celery, redis, ("celery",)),
-            Peer("Celery on RabbitMQ", "on_celery", celery, lambda sandbox: rabbitmq.start(sandbox, 1), ("celery",)),
+            celery("Celery on tq", broker=lambda sandbox: f"tq://{tq(sandbox, 1)}"),
+            celery("Celery on Redis", broker=redis),
+            celery("Celery on RabbitMQ", broker=partial(rabbitmq.start, count=1)),
         ],
         [
-            Peer("tq, one node", "on_tq", TQ_WORKER, lambda sandbox: tq(sandbox, 1)),
-            Peer("Dramatiq on Redis", "on_dramatiq", dramatiq, redis, ("dramatiq",)),
-            Peer("Huey on Redis", "on_huey", huey, redis, ("huey",)),
-            Peer("RQ on Redis", "on_rq", rq, redis, ("rq",)),
+            Peer("tq, one node", "on_tq", TQ_WORKER, partial(tq, count=1), settings=("-c 4", "-c 16", "-c 32")),
+            Peer("Dramatiq on Redis", "on_dramatiq", dramatiq, redis, ("dramatiq",), ("-t 4", "-t 16", "-t 32")),
+            huey("Huey on Redis", broker=redis),
+            Peer("RQ on Redis", "on_rq", rq, redis, ("rq",), ("-n 2", "-n 8", "-n 16")),
+            huey("Huey on Redis with `everysec`", broker=partial(redis, sync="everysec"), syncs_every_write=False),
         ],
     ]
 
@@ -72,6 +94,7 @@ class Testbed:
     """One system's running broker, on which each round starts its own workers and submitters."""
 
     def __init__(self, peer: Peer, sandbox: Sandbox) -> None:
+        self.fastest_setting = peer.settings[0]
         self._peer = peer
         self._sandbox = sandbox
         self._address = peer.broker(sandbox)
@@ -84,18 +107,28 @@ class Testbed:
             "PYTHONPATH": str(ROOT),
         }
 
+    def tune(self) -> None:
+        """Process one backlog with each of the peer's settings, and keep the fastest."""
+        rates = {}
+        for setting in self._peer.settings:
+            count, _fastest_ms = self.submit_singly()
+            rates[setting] = self.drain(count, setting)
+            self._runs.discard_until_quiet()
+            print(f"tuning {self._peer.name}, {setting}: {rates[setting]:,.0f}", file=sys.stderr, flush=True)
+        self.fastest_setting = max(rates, key=lambda setting: rates[setting])
+
     def measure(self) -> rounds.Figures:
         """Run one round, and return its figures in the order of ``COLUMNS``. The queue is empty again afterwards."""
         latencies_ms = self.measure_start_latencies()
         count, _fastest_ms = self.submit_singly()
-        return count / SECONDS, self.drain(count), *latencies_ms
+        return count / SECONDS, self.drain(count, self.fastest_setting), *latencies_ms
 
     def measure_start_latencies(self) -> tuple[float, float]:
         """Return the median milliseconds from a submission until the task runs, for each of ``LATENCY_COLUMNS``."""
         runs = self._runs
         arrivals = random.Random(0)  # Every system gets the same pauses.
         pauses_s = [arrivals.expovariate(1 / MEAN_PAUSE_SECONDS) for _ in range(LATENCY_SAMPLES)]
-        worker = self._start_worker()
+        worker = self._start_worker(self._peer.settings[0])
         with self._start_submitter(0) as submitter:
             runs.wait(1, worker)  # The worker has run the submitter's warm-up task, so it is ready.
             runs.discard_until_quiet()  # A worker that was killed in the previous round can leave tasks behind.
@@ -121,9 +154,9 @@ class Testbed:
         stop(worker)
         return count / SECONDS
 
-    def drain(self, count: int) -> float:
+    def drain(self, count: int, setting: str = "") -> float:
         """Run the ``count`` tasks from ``submit_singly`` on a new worker, and return the tasks per second."""
-        worker = self._start_worker()
+        worker = self._start_worker(setting)
         self._runs.wait(1, worker)
         started_s = time.perf_counter()
         self._runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
@@ -131,8 +164,8 @@ class Testbed:
         stop(worker)
         return count / drain_s
 
-    def _start_worker(self) -> Process:
-        argv = self._peer.worker + (["--url", self._address] if self._peer.module == "on_rq" else [])
+    def _start_worker(self, setting: str = "") -> Process:
+        argv = self._peer.worker + setting.split() + (["--url", self._address] if self._peer.module == "on_rq" else [])
         worker = self._sandbox.process("worker", argv, [ROOT], self._environ)
         worker.start()
         return worker
@@ -172,9 +205,9 @@ def measure_start_latency(
     return (time.perf_counter() - started_s) * 1000
 
 
-def redis(sandbox: Sandbox) -> str:
+def redis(sandbox: Sandbox, sync: str = "always") -> str:
     (port,) = find_free_ports(1)
-    options = f"--port {port} --bind 127.0.0.1 --dir {sandbox.folder} --appendonly yes --appendfsync always"
+    options = f"--port {port} --bind 127.0.0.1 --dir {sandbox.folder} --appendonly yes --appendfsync {sync}"
     server = sandbox.process("redis", ["redis-server", *options.split()])
     server.start()
     end = time.monotonic() + READY_SECONDS_MAX
@@ -198,18 +231,30 @@ def table(only: str, round_count: int) -> Iterator[str]:
     results: rounds.Results = {}
     pairs: list[tuple[str, str]] = []
     packages: set[str] = set()
+    settings: list[str] = []
     for ours, *others in comparisons():
         others = [peer for peer in others if only in peer.name or only in ours.name]
         if not others:
             continue
         with ExitStack() as stack:
             testbeds = {peer.name: Testbed(peer, stack.enter_context(Sandbox("tq-peers-"))) for peer in (ours, *others)}
+            for testbed in testbeds.values():
+                testbed.tune()
             results |= rounds.alternate({name: testbed.measure for name, testbed in testbeds.items()}, round_count)
-        pairs += [(ours.name, peer.name) for peer in others]
+        pairs += [(ours.name, peer.name) for peer in others if peer.syncs_every_write]
+        settings += [_format_settings(peer, testbeds[peer.name].fastest_setting) for peer in (ours, *others)]
         packages.update(name for peer in others for name in peer.packages)
     yield from rounds.format_medians(results, COLUMNS)
     yield ""
     yield from rounds.format_ratios(results, pairs, RATIO_HEADINGS)
+    yield ""
+    yield from rounds.format_heading(["System", "Worker settings tried, with the fastest in bold"])
+    yield from settings
     versions = [f"{name} {version(name)}" for name in ("tq", *sorted(packages))]
     yield ""
     yield " · ".join([f"{round_count} rounds", *versions, f"Redis {redis_version()}", f"RabbitMQ {rabbitmq.version()}"])
+
+
+def _format_settings(peer: Peer, fastest: str) -> str:
+    cells = (f"**`{setting}`**" if setting == fastest else f"`{setting}`" for setting in peer.settings)
+    return rounds.format_row([peer.name, ", ".join(cells)])
