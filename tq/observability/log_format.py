@@ -28,7 +28,7 @@ FORMATTED: Final = "_formatted"
 DEPTH_MAX: Final = 50
 """In JSON, containers that are nested deeper than this are written as their ``repr``."""
 
-_LIKE_A_NEW_ENTRY: Final = re.compile(r"\n(?=\W*\d{4}-\d\d-\d\d)")
+_LIKE_A_NEW_ENTRY: Final = re.compile(r"\n(?!    )(?=[^\w\n]*\d{4}-\d\d-\d\d)")
 _INDENTED: Final = "\n    "
 _STANDARD_FORMATTER: Final = logging.Formatter()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Callable
 from typing import Final
 
 INVISIBLE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
@@ -44,7 +45,7 @@ def escape_controls(text: str, *, keep_colours: bool = False) -> str:
     """
     if keep_colours:
         return "".join(part if index % 2 else escape_controls(part) for index, part in enumerate(COLOUR.split(text)))
-    return INVISIBLE.sub(lambda match: match[0] if match[0] in "\n\t" else repr(match[0])[1:-1], text)
+    return _replace_invisible(text, lambda char: repr(char)[1:-1])
 
 
 def escape_json_controls(text: str) -> str:
@@ -52,9 +53,13 @@ def escape_json_controls(text: str) -> str:
 
     The document stays valid, because apart from whitespace, such characters can only appear inside its strings.
     """
-    return INVISIBLE.sub(
-        lambda match: match[0] if match[0] in "\n\t" else f"\\u{ord(match[0]):04x}", text.replace("\r", " ")
-    )
+    return _replace_invisible(text.replace("\r", " "), lambda char: f"\\u{ord(char):04x}")
+
+
+def _replace_invisible(text: str, escape: Callable[[str], str]) -> str:
+    # `re.sub` would hold one string for each match, which is 70 times the size of a binary text.
+    found = {match[0] for match in INVISIBLE.finditer(text)} - {"\n", "\t"}
+    return text.translate({ord(char): escape(char) for char in found}) if found else text
 
 
 def _shell_escape(match: re.Match[str]) -> str:

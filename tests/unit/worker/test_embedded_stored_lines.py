@@ -1,6 +1,7 @@
 """The lines that an embedded worker stores for each kind of logging configuration."""
 
 import io
+import json
 import logging
 import sys
 from contextlib import ExitStack, contextmanager
@@ -120,7 +121,7 @@ CASES = {
     "console rejects": (lambda: [file(), console(level="ERROR")], []),
     "earlier file redacts": (lambda: [file(formatter=Redacting), console()], REDACTED),
     "later file redacts": (lambda: [console(), file(formatter=Redacting)], REDACTED),
-    "file with filters redacts": (lambda: [console(), file(formatter=Redacting, filter_=bool)], []),
+    "file with filters redacts": (lambda: [console(), file(formatter=Redacting, filter_=bool)], None),
     "queue": (lambda: [queue(console())], PLAIN),
     "queue's filter": (lambda: [queue(console(), filter_=redact)], REDACTED),
     "listener's formatter": (lambda: [queue(file(level="DEBUG"), console(formatter=Redacting))], REDACTED),
@@ -162,3 +163,95 @@ def test_task_without_the_option_keeps_the_start_of_the_first_stream_handlers_li
 
     with running(body, create_handlers, store_log=False):
         assert kept == ["detail", *PLAIN, "x" * 499 + "…"]
+
+
+class Json(logging.Formatter):
+    def format(self, record):
+        return json.dumps(record.msg)
+
+
+class RedactingJson(Redacting, Json):
+    pass
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"event": "password hunter2"},
+        {"event": "it's\nhere", "password": "hunter2", "rows": 7, "is_new": True, "parent": None},
+        {"event": "é", "users": [{"password": "hunter2"}]},
+    ],
+)
+@pytest.mark.parametrize(
+    ("formatter", "filter_", "stored"),
+    [(Json, None, "plain"), (Json, bool, "plain"), (RedactingJson, None, "redacted"), (RedactingJson, bool, "omitted")],
+)
+def test_dictionary_is_compared_by_its_values(fields, formatter, filter_, stored, warnings):
+    def body() -> None:
+        log.info(fields)
+
+    lines = {"plain": [str(fields)], "redacted": [json.dumps(fields).replace("hunter2", "***")], "omitted": []}[stored]
+    with running(body, lambda: [console(), file(formatter=formatter, filter_=filter_)]) as handle:
+        assert (handle.log(), bool(warnings)) == (lines, not lines)
+
+
+@pytest.mark.parametrize("fields", [{"event": "password hunter2"}, {"event": "sign in", "password": "hunter2"}])
+def test_redaction_by_a_structlog_formatter_applies(fields):
+    def body() -> None:
+        structured.info(**fields)
+
+    def create_handlers():
+        return [
+            console(formatter=lambda: formatter(processor=structlog.dev.ConsoleRenderer())),
+            file(formatter=lambda: formatter(processor=lambda *call: json.dumps(call[2]).replace("hunter2", "***"))),
+        ]
+
+    formatter = structlog.stdlib.ProcessorFormatter
+    structlog.configure(processors=[formatter.wrap_for_formatter])
+    with running(body, create_handlers) as handle:
+        (line,) = handle.log()
+    assert json.loads(line) == {name: value.replace("hunter2", "***") for name, value in fields.items()}
+
+
+@pytest.mark.parametrize(
+    ("existing", "added", "lines"),
+    [([], console, []), ([], file, []), ([file], console, []), ([console], file, PLAIN), ([console], console, PLAIN)],
+)
+def test_handler_that_the_task_adds_causes_a_warning_only_if_lines_are_missing(existing, added, lines, warnings):
+    def body() -> None:
+        log.addHandler(added())
+        sign_in()
+
+    with running(body, lambda: [create() for create in existing]) as handle:
+        assert (handle.log(), len(warnings)) == (lines, 0 if lines else 1)
+
+
+@pytest.mark.parametrize("store_log", [False, True])
+@pytest.mark.parametrize("is_before_start", [False, True])
+@pytest.mark.parametrize(("source", "level"), [("", logging.INFO), (".audit", logging.INFO), (".audit", logging.DEBUG)])
+def test_flushed_line_of_a_web_request_is_not_the_tasks(source, level, is_before_start, store_log, monkeypatch):
+    audit, target, kept = log.getChild("audit"), file(), []
+    monkeypatch.setattr(audit, "handlers", [target])
+
+    def body() -> None:
+        audit.error("own")
+        kept.extend(CURRENT.get().log_capture.lines())
+
+    def create_handlers():
+        log.handlers = [MemoryHandler(100, target=target)]
+        if not is_before_start:
+            capture_task_lines()
+        logging.getLogger(log.name + source).log(level, "foreign")
+        return log.handlers
+
+    with running(body, create_handlers, store_log=store_log):
+        assert kept == ["own"]
+
+
+@pytest.mark.parametrize("forged", ["INFO:shop:approved", "2027-01-03 09:00:00 approved", "09:00:00.000 info approved"])
+def test_line_break_cannot_forge_a_record(forged):
+    def body() -> None:
+        log.info("comment: %s", f"thanks\n{forged}")
+
+    with running(body, lambda: [console()]) as handle:
+        assert handle.log() == ["comment: thanks", f"    {forged}"]

@@ -187,6 +187,25 @@ def test_what_the_application_drops_or_masks_is_not_kept(run: Run, setup: str) -
     assert "SECRET" not in run(setup, "log.info('card SECRET')").kept
 
 
+@pytest.mark.parametrize(
+    ("setup", "is_kept"),
+    [
+        ("", True),
+        ("console()", True),
+        ("console(); file(formatter=logging.Formatter('%(name)s %(message)s'))", True),
+        ("file(formatter=logging.Formatter('%(message)s %(dsn)s'))", True),
+        ("file()", False),
+        ("file(filter=Mask())", False),
+        ("file(formatter=MaskingFormatter())", False),
+        ("queued(file())", False),
+        ("console(formatter=logging.Formatter('%(name)s %(message)s')); file(filter=Mask())", False),
+    ],
+)
+def test_extra_field_is_kept_only_if_the_applications_log_shows_it(run: Run, setup: str, is_kept: bool) -> None:
+    kept = run(setup, "log.info('card SECRET', extra={'dsn': 'opensesame'})").kept
+    assert ("card" in kept, "opensesame" in kept) == (True, is_kept)
+
+
 def test_a_redacted_traceback_stays_redacted(run: Run) -> None:
     setup = "log.addFilter(lambda record: setattr(record, 'exc_text', 'ValueError: ***') or True)"
     result = run(setup, "log.error('failed', exc_info=ValueError('SECRET'))")

@@ -68,6 +68,11 @@ class _AcceptedRecord:
     text: str | None = None
     tq_format_values: Values | None = None  # The values of the line, if it was written in tq's own format.
 
+    def shows(self, name: str, value: object) -> bool:
+        text, formatter = self.text or "", self.handler.formatter
+        template = "" if formatter is None else format_of(formatter) or ""
+        return (name in text or name in template) and safe_str(value) in text
+
 
 @attrs.define
 class _LogCall:
@@ -174,7 +179,7 @@ def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any
             return
         values = _finish_log_call(log_call, record, original)
         if values is not None and not is_isolated and logger not in _loggers_excluded_from_errors:
-            WorkerCallbacks.keep_for_error(values)
+            WorkerCallbacks.keep_for_error(_without_unwritten_fields(values, log_call))
 
     return call
 
@@ -254,6 +259,19 @@ def _choose_console_values(
         return redacted
     # If the handler's own formatter produced the line, keep that complete text under the key FORMATTED.
     return console.tq_format_values or {**values, FORMATTED: console.text}
+
+
+def _without_unwritten_fields(values: Values, log_call: _LogCall) -> Values:
+    """Remove the ``extra`` fields that the application's formats omit, because no formatter could redact those."""
+    console = log_call.console
+    if FORMATTED in values or isinstance(log_call.record.msg, Line) or (console and console.tq_format_values):
+        return values
+    written = [each for each in (console, *log_call.non_console) if each is not None and each.text is not None]
+    return {
+        name: value
+        for name, value in values.items()
+        if not written or name in RECORD_FIELDS or any(each.shows(name, value) for each in written)
+    }
 
 
 def _is_keepable(log_call: _LogCall) -> bool:

@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
-from tq.observability.log_format import FORMATTED, Coloured, error_of, safe_repr, safe_str
+from tq.observability.log_format import FORMATTED, Coloured, error_of, escape_entry, safe_repr, safe_str
 from tq.protocol.outcomes import LOG_LINES_MAX
 from tq.util.redact import mask_secrets
-from tq.util.shell_quote import COLOUR, escape_controls
+from tq.util.shell_quote import COLOUR
 
 WINDOW_MS: Final = 30_000
 LINES_MAX: Final = 10_000
@@ -51,7 +51,7 @@ class LogCapture:
 
     def keep(self, now_ms: int, fields: Mapping[str, Any]) -> str:
         """Keep a line and return its text. It is rendered now, because the task may change the values later."""
-        line = truncate(render_line(now_ms, fields), LINE_CHARS_MAX)
+        line = render_line(now_ms, fields, keeps_end=self.is_stored)
         self._last_lines.append(line)
         return line
 
@@ -73,11 +73,45 @@ class LogCapture:
         return count
 
 
-def render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
-    """Render a line such as ``12:03:04.123 warning shop: slow order=7``."""
-    # The application's own formatter has already rendered this line.
-    if isinstance(fields.get(FORMATTED), str):
-        return escape_controls(COLOUR.sub("", fields[FORMATTED]))
+def render_line(now_ms: int, fields: Mapping[str, Any], *, keeps_end: bool) -> str:
+    """Return the text to store for a record: masked, escaped and at most ``LINE_CHARS_MAX`` characters long.
+
+    A message's later lines are indented, so that they cannot imitate a record. With ``keeps_end``, a long record loses
+    its middle, so that it still shows the logged error, or else its last line.
+    """
+    if isinstance(text := fields.get(FORMATTED), str):
+        message = safe_str(fields.get("event", "")).rstrip("\n")
+        text = COLOUR.sub("", text.replace(message, _indent(message), 1))
+    else:
+        text = _indent(_format_fields(now_ms, fields).rstrip("\n"))
+    text = mask_secrets(text).rstrip("\n")  # A part of a secret might not be recognized.
+    start = _find_end(text, error_of(fields)) if keeps_end else 0
+    head, end = _escape_start(text[:start]), _escape_start(text[start:])
+    if len(head) + len(end) > LINE_CHARS_MAX:
+        short_end = _truncate(end, LINE_CHARS_MAX // 2)
+        if len(head) > (head_chars := LINE_CHARS_MAX - len(short_end) - 1):
+            return f"{head[:head_chars]}…{short_end}"
+    return _truncate(head + end, LINE_CHARS_MAX)
+
+
+def _find_end(text: str, error: BaseException | None) -> int:
+    # The error's name is not on the last line if it belongs to a group, or if its message has several lines.
+    named_at = -1 if error is None else text.rfind(f"{type(error).__name__}:")
+    if named_at < 0:
+        return max(0, text.rfind("\n"))
+    return max(0, text.rfind(" ", 0, named_at), text.rfind("\n", 0, named_at))
+
+
+def _escape_start(text: str) -> str:
+    return escape_entry(text[: LINE_CHARS_MAX + 1])
+
+
+def _indent(text: str) -> str:
+    return text.replace("\n", "\n    ")
+
+
+def _format_fields(now_ms: int, fields: Mapping[str, Any]) -> str:
+    """Return a line such as ``12:03:04.123 warning shop: slow order=7``, with the time in UTC."""
     seconds = now_ms // 1000 % _DAY_S
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{now_ms % 1000:03}"
     logger = f" {safe_str(fields['logger'])}:" if "logger" in fields else ""
@@ -85,7 +119,7 @@ def render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     for name, value in fields.items():
         if name not in _RESERVED_FIELDS and not name.startswith("_"):
             is_plain = isinstance(value, str) and value.isprintable() and " " not in value
-            parts.append(f"{name}={truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
+            parts.append(f"{name}={_truncate(mask_secrets(value if is_plain else safe_repr(value)), VALUE_CHARS_MAX)}")
     # Append a summary of the logged exception. If it is already a formatted traceback, use its last line.
     error = error_of(fields)
     if error is not None:
@@ -93,13 +127,9 @@ def render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     elif "exception" in fields:
         last_line = safe_str(fields["exception"]).rstrip().rpartition("\n")[2]
         parts.append(f"({last_line})")
-    # Colour codes are removed only if the application's log renderer added them (`Coloured`). Any other control
-    # characters are escaped.
     text = " ".join(parts)
-    return escape_controls(COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text)
+    return COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text
 
 
-def truncate(text: str, chars_max: int) -> str:
-    """Shorten a text. Secrets are masked first, because a part of one might not be recognized."""
-    text = mask_secrets(text)
+def _truncate(text: str, chars_max: int) -> str:
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"

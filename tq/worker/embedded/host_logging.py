@@ -6,7 +6,9 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partialmethod
+from logging.handlers import BufferingHandler
 from typing import Any, Final
 
 from tq.observability.log_format import FORMATTED, escape_entry, safe_repr
@@ -50,24 +52,42 @@ class _Capture:
 
     def __init__(self, handler: logging.Handler) -> None:
         self._handler = handler
-        self._is_stream = isinstance(handler, logging.StreamHandler)
+        buffers = [each.buffer.copy() for each in list_handlers() if isinstance(each, BufferingHandler)]
+        self._seen = weakref.WeakValueDictionary(
+            {id(record): record for buffer in buffers for record in buffer if isinstance(record, logging.LogRecord)}
+        )
 
     def filter(self, record: logging.LogRecord) -> bool:
-        context = CURRENT.get(None)
-        if context is None or self._handler.filters[-1:] != [self]:
-            return True
-        if getattr(_latest, "record", None) != weakref.ref(record):
-            try:
-                if (choose := StoredLines.choose) and (log := context.log_capture) and log.is_stored:
-                    if (line := choose(context, self._handler, record)) is not None:
-                        _latest.record = weakref.ref(record)
-                        capture_line({FORMATTED: line, "exc_info": record.exc_info})
-                elif self._is_stream:
-                    _latest.record = weakref.ref(record)
-                    capture_line({FORMATTED: self._handler.format(record)})
-            except Exception:  # noqa: BLE001 - the handler is about to meet the same error, and reports it
-                return True
+        with suppress(Exception):  # The handler is about to meet the same error, and reports it.
+            context = CURRENT.get(None)
+            if context is not None and self._handler.filters[-1:] == [self] and not self._is_flushed(record):
+                self._capture(context, record)
+            self._seen[id(record)] = record
         return True
+
+    def _is_flushed(self, record: logging.LogRecord) -> bool:
+        """Return whether a buffer has delivered the record, which another task or a web request may have logged."""
+        if id(record) in self._seen or record.levelno < self._handler.level:
+            return True
+        return self._handler not in (handlers_of(record.name) or [self._handler])
+
+    def _capture(self, context: AttemptContext, record: logging.LogRecord) -> None:
+        if getattr(_latest, "record", None) == weakref.ref(record):
+            return
+        if (choose := StoredLines.choose) and (log := context.log_capture) and log.is_stored:
+            line = choose(context, self._handler, record)
+        else:
+            line = self._handler.format(record) if isinstance(self._handler, logging.StreamHandler) else None
+        if line is not None:
+            _latest.record = weakref.ref(record)
+            capture_line({FORMATTED: line, "event": _message_of(record), "exc_info": record.exc_info})
+
+
+def _message_of(record: logging.LogRecord) -> object:
+    try:
+        return record.msg.get("event", "") if isinstance(record.msg, dict) else record.getMessage()
+    except (KeyError, TypeError, ValueError):  # The host's formatter has its own way to insert the arguments.
+        return ""
 
 
 def capture_task_lines() -> None:
@@ -107,3 +127,13 @@ def list_handlers() -> list[logging.Handler]:
     return [
         each for each in handlers if isinstance(each, logging.Handler) and not isinstance(each, logging.NullHandler)
     ]
+
+
+def handlers_of(name: str) -> list[logging.Handler]:
+    """Return the handlers to which a logger passes its records."""
+    logger = logging.root if name == logging.root.name else logging.root.manager.loggerDict.get(name)
+    handlers: list[logging.Handler] = []
+    while isinstance(logger, logging.Logger):
+        handlers += [handler for handler in logger.handlers if not isinstance(handler, logging.NullHandler)]
+        logger = logger.parent if logger.propagate else None
+    return handlers

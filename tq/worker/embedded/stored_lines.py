@@ -13,15 +13,16 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
+from datetime import date
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
-from tq.observability.log_format import error_of, safe_str
+from tq.observability.log_format import error_of, safe_repr, safe_str
 from tq.runtime.log_listeners import find_running_listeners
 from tq.worker import stored_log
 from tq.worker.context import AttemptContext
-from tq.worker.embedded.host_logging import StoredLines, capture_task_lines, has_own_filters, list_handlers
+from tq.worker.embedded.host_logging import StoredLines, capture_task_lines, handlers_of, has_own_filters, list_handlers
 from tq.worker.handlers import LoadedApp
 
 STRUCTLOG_REASON: Final = (
@@ -32,6 +33,16 @@ HIDDEN_REASON: Final = (
     "its {} passes the lines to code that may redact them later. Move any filters to that handler and start its "
     "listener in this process, or add a console handler"
 )
+FILTERED_REASON: Final = (
+    "the formatter of a {} hides a part of a line, and that handler's filters may hide more. Redact the line in the "
+    "console handler too"
+)
+LATE_REASON: Final = (
+    "a {} was added to the logger {!r} during the run, so its lines may be missing. Configure `logging` before the "
+    "worker starts"
+)
+VALUES_COMPARED_MAX: Final = 1_000
+_METADATA: Final = ("level", "logger", "timestamp", "exc_info")
 
 _listeners: Final[WeakSet[QueueListener]] = WeakSet()
 
@@ -58,71 +69,98 @@ class _Route(NamedTuple):
 def capturing_stored_lines(loaded: LoadedApp) -> Iterator[None]:
     """Attach to all of the host's handlers before each run of a task with a stored log."""
 
-    def prepare(context: AttemptContext) -> None:
+    @contextmanager
+    def attach(context: AttemptContext) -> Iterator[None]:
+        attached = list_handlers()
         capture_task_lines()
         _find_listeners()
         definition = loaded.app.definitions.get(context.type)
         if definition is not None and _prints_with_structlog(definition.function):
             _warn(context, STRUCTLOG_REASON)
+        yield
+        if list_handlers() != attached:
+            _warn_about_late_handlers(context, attached)
 
     StoredLines.choose = _choose_line
-    stored_log.before_run.append(prepare)
+    stored_log.around_run.append(attach)
     try:
         yield
     finally:
-        stored_log.before_run.remove(prepare)
+        stored_log.around_run.remove(attach)
 
 
-def _choose_line(context: AttemptContext, handler: logging.Handler, record: logging.LogRecord) -> str | None:
-    """Return the text to store for a record that has passed a handler's filters, or None if that handler adds none."""
-    routes = [route for entry in _handlers_of(record) or [handler] for route in _routes_of(entry)]
-    accepting = [route for route in routes if record.levelno >= route.level]
-    preferred = (
+def _warn_about_late_handlers(context: AttemptContext, attached: list[logging.Handler]) -> None:
+    for name in [logging.root.name, *logging.root.manager.loggerDict.copy()]:
+        preferred = _prefer([route for entry in handlers_of(name) for route in _routes_of(entry)], logging.CRITICAL)
+        if preferred and not any(route.entry in attached for route in preferred):
+            _warn(context, LATE_REASON.format(type(preferred[0].entry).__name__, name))
+            return
+
+
+def _prefer(routes: list[_Route], level: int) -> list[_Route]:
+    """Return the routes that decide whether a record with this level is stored."""
+    accepting = [route for route in routes if level >= route.level]
+    return (
         [route for route in routes if _is_console(route.writer)]
         or [route for route in accepting if isinstance(route.writer, logging.StreamHandler)]
         or accepting
     )
+
+
+def _choose_line(context: AttemptContext, handler: logging.Handler, record: logging.LogRecord) -> str | None:
+    """Return the text to store for a record that has passed a handler's filters, or None if that handler adds none."""
+    routes = [route for entry in handlers_of(record.name) or [handler] for route in _routes_of(entry)]
+    preferred = _prefer(routes, record.levelno)
     own = [route for route in preferred if route.entry is handler and record.levelno >= route.level]
     if own and not any(route.is_visible for route in preferred):
         _warn(context, HIDDEN_REASON.format(type(handler).__name__))
     chosen = next((route for route in own if route.is_visible), None)
     if chosen is None:
         return None
-    return _redact(chosen.format(record), record, [route for route in accepting if route is not chosen])
+    others = [route for route in routes if route is not chosen and record.levelno >= route.level]
+    return _redact(context, chosen.format(record), record, others)
 
 
-def _redact(text: str, record: logging.LogRecord, others: list[_Route]) -> str | None:
-    """Return ``text``, unless it shows the whole record although another handler's formatter hides a part."""
-    custom = [route for route in others if type(route.writer.formatter) not in (type(None), logging.Formatter)]
-    if custom and _shows_all(text, record):
-        for route in custom:
-            try:
-                redacted = route.format(record)
-            except Exception:  # noqa: BLE001, S112 - the formatter may need attributes that its handler's filters add
-                continue
-            if not _shows_all(redacted, record):
-                # This text has bypassed that handler's filters, which may hide more.
-                return None if has_own_filters(route.entry) or not route.is_visible else redacted
+def _redact(context: AttemptContext, text: str, record: logging.LogRecord, others: list[_Route]) -> str | None:
+    """Return ``text``, unless another handler's formatter shows less of the record."""
+    for route in others:
+        if type(route.writer.formatter) in (type(None), logging.Formatter):
+            continue
+        try:
+            redacted = route.format(record)
+        except Exception:  # noqa: BLE001, S112 - the formatter may need attributes that its handler's filters add
+            continue
+        if _find_shown_values(redacted, record) < _find_shown_values(text, record):
+            if route.is_visible and not has_own_filters(route.entry):
+                return redacted
+            _warn(context, FILTERED_REASON.format(type(route.writer).__name__))
+            return None
     return text
 
 
-def _shows_all(text: str, record: logging.LogRecord) -> bool:
-    """Return whether a text has the record's message and that of its error, either literally or as JSON."""
-    error = error_of({"exc_info": record.exc_info})
-    return all(
-        any(form in text for form in (part, json.dumps(part)[1:-1], json.dumps(part, ensure_ascii=False)[1:-1]))
-        for part in (record.getMessage(), "" if error is None else safe_str(error))
-    )
+def _find_shown_values(text: str, record: logging.LogRecord) -> set[int]:
+    """Return the positions of the logged values that a text contains, either literally or quoted."""
+    return {
+        position
+        for position, value in enumerate(_list_logged_values(record))
+        for plain in (safe_str(value), safe_repr(value))
+        for form in (plain, json.dumps(plain)[1:-1], json.dumps(plain, ensure_ascii=False)[1:-1])
+        if form in text
+    }
 
 
-def _handlers_of(record: logging.LogRecord) -> list[logging.Handler]:
-    """Return the handlers to which the record's logger passes it."""
-    logger = logging.root if record.name == logging.root.name else logging.root.manager.loggerDict.get(record.name)
-    handlers: list[logging.Handler] = []
-    while isinstance(logger, logging.Logger):
-        handlers += [handler for handler in logger.handlers if not isinstance(handler, logging.NullHandler)]
-        logger = logger.parent if logger.propagate else None
-    return handlers
+def _list_logged_values(record: logging.LogRecord) -> list[object]:
+    """Return a record's error and its message. Formatters take a dictionary apart, so its values count separately."""
+    fields = record.msg if isinstance(record.msg, dict) else {"event": record.getMessage()}
+    values: list[object] = [error_of({"exc_info": record.exc_info}) or error_of(fields)]
+    values += [value for name, value in fields.items() if name not in _METADATA]
+    leaves: list[object] = []
+    for value in values:
+        if isinstance(value, dict | list | tuple) and len(values) + len(value) <= VALUES_COMPARED_MAX:
+            values.extend(value.values() if isinstance(value, dict) else value)
+        elif not isinstance(value, bool | date | None):  # Each format spells these differently.
+            leaves.append(value)
+    return leaves
 
 
 def _routes_of(entry: logging.Handler) -> list[_Route]:

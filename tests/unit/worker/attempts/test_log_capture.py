@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from tests.unit.worker.jobs import create_context
 from tq import limits
 from tq.auth import api_keys
 from tq.model.enums import COMPLETE, FAIL
+from tq.observability.log_format import escape_entry
 from tq.protocol.outcomes import LOG_BYTES_MAX, LOG_LINES_MAX, attach_log, build_error, split_log
 from tq.statemachine.views.failures import error_location
 from tq.system import RealRandom
@@ -33,6 +35,23 @@ def test_line_has_time_level_logger_and_fields() -> None:
     error = KeyError("k")
     values = {"logger": "shop", "order": 7, "to": "a b", "exc_info": (KeyError, error, None)}
     assert lines_of(**values) == ["12:00:04.005 info shop: paid order=7 to='a b' (KeyError: 'k')"]
+
+
+def test_later_lines_of_a_message_are_indented() -> None:
+    assert lines_of(event="a\n12:00:05.000 error b\r") == ["12:00:04.005 info a\n    12:00:05.000 error b\\r"]
+
+
+@pytest.mark.parametrize("char", ["x", "\0", "\n.", "\u202e"])
+@pytest.mark.parametrize("write", [lambda text: lines_of(event=text), escape_entry], ids=["stored", "written"])
+def test_memory_for_a_long_line_is_a_small_multiple_of_its_size(char: str, write: Any) -> None:
+    text = char * 20_000
+    tracemalloc.start()
+    try:
+        write(text)
+        _current, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 20 * len(text)
 
 
 def test_api_keys_are_masked() -> None:
