@@ -21,9 +21,3 @@ def read_outcomes(record: StepRecord) -> list[Submitted]:
     return [
         Submitted(id, "duplicate" if flag else "created", None) for id, flag in zip(record.ids, flags, strict=False)
     ]
-
-
-def credit_own(item: Submitted, derived_id: bytes) -> Submitted:
-    """Report a task as created if it has the ID that was derived for this call, which an earlier run then submitted."""
-    is_own = item.outcome == "duplicate" and item.raw_id == derived_id
-    return Submitted(item.raw_id, "created", item.state) if is_own else item
