@@ -82,6 +82,20 @@ def test_stored_values_are_followed(proto: Any, stub: Stub, broker: Broker, queu
     assert stub.GetTaskValues(proto.GetTaskValuesRequest(id=id, after=seen.version, wait=30)).state == "cancelled"
 
 
+def test_default_client_lists_dead_tasks_with_long_errors(proto: Any, stub: Stub, queue: str) -> None:
+    ids = [stub.SubmitTask(proto.Task(type="h", queue=queue)).id for _ in range(100)]
+    session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
+    for seq in range(1, len(ids) + 1):
+        (task,) = stub.ClaimTasks(proto.ClaimTasksRequest(id=session.id, seq=seq, max=1, wait=30)).items
+        outcome = proto.Outcome(id=task.id, fence=task.fence, outcome="failed", error="x" * 54_000, permanent=True)
+        stub.ReportResults(proto.ReportResultsRequest(id=session.id, results=[outcome]))
+    pages = [stub.ListTasks(proto.ListTasksRequest(filter=proto.Filter(queue=queue)))]
+    while pages[-1].next:
+        pages.append(stub.ListTasks(proto.ListTasksRequest(filter=proto.Filter(queue=queue), cursor=pages[-1].next)))
+    listed = sorted((task.id, len(task.error.message)) for page in pages for task in page.items)
+    assert listed == [(id, 54_000) for id in sorted(ids)]
+
+
 def test_task_lifecycle_from_submission_to_result(proto: Any, stub: Stub, queue: str) -> None:
     task = proto.Task(
         type="h",
