@@ -80,7 +80,7 @@ def test_command_names_the_missing_package() -> None:
 def test_invalid_payload_is_described_with_worker_dependencies_only() -> None:
     program = """
 import sys
-sys.modules.update(cattrs=None, tomli=None)
+sys.modules.update(tomli=None)
 from tq.cli.options.payload import read_payload
 assert "typographic quote" in read_payload("{\\u201ca", "shop.order", None).warning
 """
