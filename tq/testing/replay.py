@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tq._compat import renamed_parameters
+from tq.errors import InvalidRequest
 from tq.model.exported_history import ExportedHistory
 from tq.runtime.trio_order import fifo_scheduling
 from tq.util.seconds import Seconds, as_seconds
@@ -45,7 +46,7 @@ def assert_replays(
         ```
     """
     call_timeout = as_seconds(call_timeout)
-    document = history if isinstance(history, Mapping) else json.loads(Path(history).read_bytes())
+    document = history if isinstance(history, Mapping) else _read_json(Path(history))
     loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
     # Make trio schedule coroutines first in, first out, as it does in a worker.
     with read_only(loaded), fifo_scheduling():
@@ -54,3 +55,12 @@ def assert_replays(
         # Held calls are those that the code made but the history lacks. They were not started.
         held = "".join([f"\n  held: {call}" for call in report.held_calls])
         raise AssertionError(f"cannot replay task {report.id} ({report.type}): {report.message}{held}")
+
+
+def _read_json(path: Path) -> Any:
+    try:
+        return json.loads(path.read_bytes())
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(
+            f"cannot replay {path}: it is not JSON ({error}). Export it again with `tq replay APP --export DIRECTORY`"
+        ) from error

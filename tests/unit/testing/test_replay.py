@@ -205,3 +205,10 @@ def test_changed_parameters_and_unknown_types_are_reported() -> None:
 def test_invalid_history_is_rejected(document: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         assert_replays(App(), document)
+
+
+@pytest.mark.parametrize("content", [b"", b'{"format": 1', b"{}\n{}", b"\xff\x00\xfe", b"[]", b"null"])
+def test_file_that_is_not_a_history_is_rejected(content: bytes, tmp_path) -> None:
+    (path := tmp_path / "history.json").write_bytes(content)
+    with pytest.raises(InvalidRequest):
+        assert_replays(App(), path)
