@@ -135,6 +135,12 @@ def test_dashboard_query_returns_samples(prometheus: Prometheus, name: str) -> N
     eventually(query, has_samples, prometheus.process)
 
 
+def test_stat_panels_query_only_the_present() -> None:
+    """With a range query, such a panel would keep showing every series of the last hour, such as a lost leader."""
+    targets = [target for panel in PANELS if panel["type"] == "stat" for target in panel["targets"]]
+    assert {(target.get("instant"), target.get("range")) for target in targets} == {(True, False)}
+
+
 def test_every_alert_metric_exists(prometheus: Prometheus) -> None:
     metrics = {name for rule in RULES for name in re.findall(r"\btq_\w+", rule["expr"])}
     # A sample of this metric would fire its alert. `test_task_findings.py` checks its name.
