@@ -32,6 +32,7 @@ _ENVIRONMENTAL = (
     "clock skew",
     "the open file limit",
     "the data directory",
+    "is in memory (",
     "not connected",
     "broker is not responding",
     "heartbeat",
@@ -42,7 +43,7 @@ _ENVIRONMENTAL = (
     "schedule missed runs",
     "schedule skipped a run",
 )
-"""A busy machine, or a process that starts or stops, can cause these warnings."""
+"""A busy machine, a temporary directory in memory, or a process that starts or stops, can cause these warnings."""
 
 
 def check_log(text: str) -> None:
