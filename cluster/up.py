@@ -39,7 +39,7 @@ from tq.bench.processes import TQ_COMMAND, defer_signals
 from tq.errors import ConfigError, TqError
 
 STOP_SECONDS_MAX = 15.0  # a broker shuts down within 10 s
-ELECTION_SECONDS_MAX = 30.0
+NOTICE_SECONDS = 30.0  # how often to report that there is still no leader
 FOLLOWERS_SECONDS_MAX = 10.0  # how long to wait for the followers once there is a leader
 POLL_SECONDS = 0.1
 TAIL_LINES = 15
@@ -222,27 +222,28 @@ class Cluster:
             self.proxy_state.delete()
         spec.write(self.spec, routes)
 
-    def wait_for_leader(self, started: Sequence[Node]) -> Node:
+    def wait_for_leader(self) -> Node:
         """Wait until the cluster has a leader, and return that node.
 
-        The followers get up to ``FOLLOWERS_SECONDS_MAX`` to become ready too. Raises ClusterError if no leader is
-        elected in time, or if one of the ``started`` nodes exits.
+        The followers get up to ``FOLLOWERS_SECONDS_MAX`` to become ready too. A slow machine can need minutes, so
+        there is no other time limit. Raises ClusterError if a node exits.
         """
-        started_at = time.perf_counter()
-        leader = None
+        noticed_at = leaderless_at = time.perf_counter()
         while True:
             roles = {node.name: node.role() for node in self.nodes}
-            for node in started:
+            for node in self.nodes:
                 if node.pid is None:
-                    raise ClusterError(f"{node.name} exited during startup. Log output:\n{node.tail()}")
+                    logs = "\n".join(each.tail() for each in sorted(self.nodes, key=lambda each: each is node))
+                    raise ClusterError(f"{node.name} exited during startup. Log output:\n{logs}")
             leader = next((node for node in self.nodes if roles[node.name] == "leader"), None)
-            elapsed_s = time.perf_counter() - started_at
-            not_ready = [node.name for node in self.nodes if roles[node.name] is None]
-            if leader is not None and (not not_ready or elapsed_s > FOLLOWERS_SECONDS_MAX):
+            now = time.perf_counter()
+            if leader is None:
+                leaderless_at = now
+                if now - noticed_at > NOTICE_SECONDS:
+                    noticed_at = now
+                    log_status(f"still waiting for a leader. The nodes are running, and log to {self.spec.folder}")
+            elif all(roles.values()) or now - leaderless_at > FOLLOWERS_SECONDS_MAX:
                 return leader
-            if elapsed_s > ELECTION_SECONDS_MAX:
-                logs = "\n".join(node.tail() for node in self.nodes)
-                raise ClusterError(f"no leader within {ELECTION_SECONDS_MAX:g} s. Log output:\n{logs}")
             pause()
 
     def stop(self) -> list[str]:
@@ -312,7 +313,7 @@ def background(cluster: Cluster, with_proxy: bool) -> int:
     """
     started = cluster.start(with_proxy=with_proxy)
     try:
-        leader = cluster.wait_for_leader(started)
+        leader = cluster.wait_for_leader()
     except (ClusterError, KeyboardInterrupt):
         _kill(started)
         # No node is left, so stop the proxy too.
@@ -350,13 +351,13 @@ def foreground(cluster: Cluster, with_proxy: bool) -> int:
             f"the cluster is already running: {names}. Stop it with `make cluster-down`, or start its stopped nodes "
             "with `make cluster-up`"
         )
-    started = cluster.start(with_proxy=with_proxy)
+    cluster.start(with_proxy=with_proxy)
     stop_following = threading.Event()
     follower = threading.Thread(target=follow_logs, args=(cluster.nodes, stop_following), daemon=True)
     follower.start()
     try:
         try:
-            leader = cluster.wait_for_leader(started)
+            leader = cluster.wait_for_leader()
         except ClusterError as error:
             # The logs are already on the screen, so remove their copy from the message.
             raise ClusterError(str(error).partition(" Log output:")[0] + " See the log above") from None

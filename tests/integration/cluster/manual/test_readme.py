@@ -13,6 +13,7 @@ from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventual
 from tq.bench.processes import TQ_COMMAND
 
 PAGE = ROOT / "README.md"
+ACTIVATE = "$ . .venv/bin/activate\n"
 
 
 def make_cluster(reader: Reader) -> None:
@@ -29,7 +30,7 @@ def make_cluster(reader: Reader) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_readme_examples_work(sandbox: Sandbox) -> None:
+def test_readme_examples_work(sandbox: Sandbox, dead_address: str) -> None:
     reader = Reader(sandbox)
     try:
         for language, text in blocks(PAGE):
@@ -37,6 +38,9 @@ def test_readme_examples_work(sandbox: Sandbox) -> None:
                 make_cluster(reader)
             elif text.startswith("$ python tasks.py"):  # The script uses only its own directory.
                 reader.console(f"$ export TQ_BROKERS=\n{text}$ export TQ_BROKERS={reader.address}\n")
+            elif text.startswith(ACTIVATE):  # A new terminal inherits no address.
+                text = text.replace(ACTIVATE, f"$ export TQ_BROKERS={dead_address}\n")
+                reader.console(text.replace("cluster.faults", "cluster.faults --file three.toml"))
             elif language == "sh":
                 reader.read((language, re.sub(r" +#.*", "", text)))
             else:

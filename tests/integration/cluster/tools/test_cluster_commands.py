@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from threading import Event
 from time import perf_counter
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from cluster import spec
+from cluster import spec, up
 from cluster.up import Cluster, Node
 from tests.integration.cluster.processes import ROOT, find_free_ports, tq
 from tq import Client
@@ -254,3 +255,21 @@ def test_cluster_ignores_the_identity_of_a_real_broker(file: Path, monkeypatch: 
     monkeypatch.setenv("TQ_CLUSTER__BOOTSTRAP", "false")
     run_successfully("up", file, "--background")
     assert not real.exists()
+
+
+def test_slow_start_has_no_time_limit_and_a_failure_shows_every_log(file: Path, monkeypatch, capsys) -> None:
+    cluster, pids, hours = Cluster(spec.read(file)), dict.fromkeys(["n1", "n2", "n3"], 1), [0]
+    cluster.spec.folder.mkdir()
+    for node in cluster.nodes:
+        node.log.write_text(f"line of {node.name}")
+    with monkeypatch.context() as patch:
+        patch.setattr(up, "time", SimpleNamespace(perf_counter=lambda: 3_600 * len(hours)))
+        patch.setattr(up, "pause", lambda: hours.append(0))
+        patch.setattr(Node, "pid", property(lambda node: pids[node.name]))
+        patch.setattr(Node, "role", lambda node: "leader" if len(hours) > 3 and node.name == "n2" else None)
+        assert cluster.wait_for_leader().name == "n2"
+        assert str(cluster.spec.folder) in capsys.readouterr().out
+        pids["n1"] = None
+        with pytest.raises(up.ClusterError) as caught:
+            cluster.wait_for_leader()
+    assert all(f"line of {name}" in str(caught.value) for name in pids)
