@@ -11,6 +11,8 @@ from collections.abc import Iterable
 
 LOG_FORMAT = "[%(levelname)s] %(message)s"
 """A format for the ``logging`` module that ``check_log`` can read."""
+IN_MEMORY = "is in memory ("
+"""A part of the warning about a queue on a tmpfs, which /tmp is on many systems."""
 
 _WARNING = re.compile(r'\[warning *\]|"level": ?"warning"|^\.*tq: ', re.IGNORECASE)
 _DEMONSTRATED = (
@@ -32,7 +34,7 @@ _ENVIRONMENTAL = (
     "clock skew",
     "the open file limit",
     "the data directory",
-    "is in memory (",
+    IN_MEMORY,
     "not connected",
     "broker is not responding",
     "heartbeat",

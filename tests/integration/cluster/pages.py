@@ -24,7 +24,7 @@ from pathlib import Path
 
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually, find_free_ports
 from tests.support import fork_server
-from tests.support.example_warnings import check_log, check_script
+from tests.support.example_warnings import IN_MEMORY, check_log, check_script
 from tq import BrokerUnavailable, Client
 from tq.bench.processes import TQ_COMMAND
 
@@ -182,7 +182,8 @@ class Reader:
         # Commands such as `tq` and `manage.py test` also write their progress to standard error.
         is_script = argv[1] == "-W" or (argv[1].endswith(".py") and argv[1] != "manage.py")
         (check_script if is_script else check_log)(completed.stderr)
-        lines = completed.stdout.splitlines() + completed.stderr.splitlines()
+        lines = completed.stdout.splitlines()
+        lines += [line for line in completed.stderr.splitlines() if IN_MEMORY not in line]
         assert not expected or matches(lines, expected), f"{report}\nExpected output:\n" + "\n".join(expected)
 
     def close(self) -> None:

@@ -26,8 +26,9 @@ from tq.system import RealClock, RealDisk, RealRandom
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[RealDisk]:
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RealDisk]:
     """Return a node's data directory with some log entries."""
+    monkeypatch.setattr("tq.system.disk.read_mounts", lambda: "")  # A tmpfs would be a finding of its own.
     disk = RealDisk(str(tmp_path / "data"))
     disk.lock()
     with closing(LmdbStore.open(disk, "store", RealClock())):

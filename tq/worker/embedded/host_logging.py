@@ -6,7 +6,6 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partialmethod
 from logging.handlers import BufferingHandler
 from typing import Any, Final
@@ -58,11 +57,13 @@ class _Capture:
         )
 
     def filter(self, record: logging.LogRecord) -> bool:
-        with suppress(Exception):  # The handler is about to meet the same error, and reports it.
+        try:
             context = CURRENT.get(None)
             if context is not None and self._handler.filters[-1:] == [self] and not self._is_flushed(record):
                 self._capture(context, record)
             self._seen[id(record)] = record
+        except Exception:  # noqa: BLE001 - the handler is about to meet the same error, and reports it
+            return True
         return True
 
     def _is_flushed(self, record: logging.LogRecord) -> bool:
