@@ -40,7 +40,8 @@ def test_backend_inherits_the_ca_with_the_key(broker: str, backend: str, key: st
     assert parse_ca(parse_url(app.backend.as_uri(include_password=True))[0]) == ca
 
 
-def test_kombu_can_mask_a_url_with_several_brokers() -> None:
-    masked = maybe_sanitize_url(format_url([("broker1", 7379), ("broker2", 7379)], "system", ":secret"))
-    assert "broker2" in masked
-    assert "secret" not in masked
+def test_celery_can_mask_a_url_with_several_brokers() -> None:
+    url = format_url([("broker1", 7379), ("broker2", 7379)], "system", ":ada:planted-password")
+    app = Celery(backend=url, set_as_current=False)
+    for masked in (maybe_sanitize_url(url), app.conf.humanize(), app.backend.as_uri()):
+        assert ("broker2" in masked, "planted" in masked) == (True, False)
