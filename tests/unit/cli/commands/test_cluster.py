@@ -257,7 +257,8 @@ def test_unformed_cluster_reports_the_missing_node() -> None:
     }
     assert run(make_idle_client(cluster_status), "cluster-status").stderr.splitlines() == [
         f"Unavailable. Cluster tq has not formed yet: {waits}",
-        "n2: cannot be reached: Connection refused. Start its broker or its machine",
+        "n2: cannot be reached: Connection refused. If it is running, check the network, its host name and its "
+        "replication port. Otherwise, start it",
     ]
     result, _paused = wait_ready(cluster_status, args=("--within", "1s"))
     assert f"not ready within 1s: {waits}" in result.stderr
