@@ -55,6 +55,8 @@ _EPOCH: Final = datetime(1970, 1, 1)  # Naive, because it is used for wall-clock
 _LAST_MS: Final = (datetime(9999, 1, 1) - _EPOCH) // timedelta(milliseconds=1)
 """The latest possible run time. ``datetime`` cannot represent years after 9999."""
 _DAY_S: Final = DAY_MS // SECOND_MS
+_ZONE_STEP_MINUTES: Final = 15
+"""Every UTC offset in use is a multiple of this, such as Nepal's 5:45."""
 _FIELDS: Final = ("minute", "hour", "day of the month", "month", "day of the week")
 _SIZES: Final = {
     "second": (60, "s"),
@@ -94,6 +96,21 @@ class Timetable:
             self._is_evenly_spaced = minute.startswith("*") or hour.startswith("*")
             if self._next_match(0) is None:
                 raise InvalidRequest.of("expression", expression, "no date matches it")
+
+    @property
+    def is_same_in_every_zone(self) -> bool:
+        """Whether the time zone has no effect on the run times."""
+        if self._every_ms:
+            return True
+        times = self._matching_times
+        return (
+            self._is_evenly_spaced
+            and {(minute + _ZONE_STEP_MINUTES) % 60 for minute in times.minutes} == times.minutes
+            and times.hours.issuperset(range(24))
+            and times.days.issuperset(range(1, 32))
+            and times.months.issuperset(range(1, 13))
+            and (times.weekdays.issuperset(range(7)) or times.weekdays.issuperset(range(1, 8)))  # Sunday is 0 or 7.
+        )
 
     def next_after(self, moment_ms: int) -> int | None:
         """Return the first run time after ``moment_ms``, or None if there is none."""

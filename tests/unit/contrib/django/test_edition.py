@@ -88,6 +88,8 @@ def test_test_reaches_a_real_broker_only_on_request(submit):
         (2027, "Asia/Tokyo", "@daily", {}, True),
         (2027, "Asia/Tokyo", "0 2 * * *", {"tz": "UTC"}, False),
         (2027, "Asia/Tokyo", "@every 5m", {}, False),
+        (2027, "Asia/Tokyo", "* * * * *", {}, False),
+        (2027, "Asia/Tokyo", "@hourly", {}, True),
         (2027, "UTC", "0 2 * * *", {}, False),
         (None, "Asia/Tokyo", "0 2 * * *", {}, False),
     ],
