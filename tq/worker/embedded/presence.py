@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import suppress
 
 from tq import portability
 from tq.errors import ConfigError
 from tq.system.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
+from tq.worker.process_state.debugger import has_debugger
 
 
 class Presence:
@@ -39,12 +39,6 @@ class Presence:
 
     def _flags(self) -> int:
         return IS_DRAINING * self._is_draining | IS_DEBUGGED * has_debugger()
-
-
-def has_debugger() -> bool:
-    """Return whether a debugger has registered with ``sys.monitoring``, which exists since Python 3.12."""
-    monitoring = getattr(sys, "monitoring", None)
-    return monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None
 
 
 def _lock(directory: QueueDirectory, name: str) -> FileLock:

@@ -49,6 +49,7 @@ from tq.protocol.peer import (
 from tq.system import Clock, Random
 from tq.worker.logger import get_log
 from tq.worker.process_state import forks
+from tq.worker.process_state.debugger import has_debugger
 
 REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # For connecting, and for each reply.
 REQUEST_TIMEOUT_S_MIN: Final = 0.25
@@ -57,6 +58,7 @@ RUNNING_STEPS_FEATURE: Final = "running_steps"
 STEP_CHECK_MS: Final = 2_000
 """Steps are reported once they have run for this long. A change among them brings the next heartbeat forward."""
 GIL_HINT: Final = 'if a handler holds the GIL for long periods, run it with executor="process"'
+DEBUGGER_HINT: Final = "a debugger is attached, and has probably paused this process"
 LATE_MS_MIN: Final = 1_000
 LATE_DIVISOR: Final = 4  # A heartbeat is late after a quarter of the heartbeat interval.
 
@@ -277,6 +279,8 @@ class HeartbeatThread(threading.Thread):
         if snapshot is not None and late_ms > max(LATE_MS_MIN, snapshot.heartbeat_ms // LATE_DIVISOR):
             # The GIL was held or the process was paused, so log the running tasks as suspects.
             hint = GIL_HINT if snapshot.running_types else "the machine may be overloaded, or the process was paused"
+            if has_debugger():
+                hint = DEBUGGER_HINT
             self._log.warning("heartbeat was late", late_ms=late_ms, running=snapshot.running_types, hint=hint)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -196,6 +197,27 @@ def test_late_heartbeat_logs_the_running_types() -> None:
     (log,) = logs
     assert "late" in log["event"]
     assert (log["late_ms"], log["running"]) == (5_000, ["resize", "scan"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="debuggers register with sys.monitoring")
+@pytest.mark.parametrize("running", [[], ["resize"]])
+def test_late_heartbeat_names_an_attached_debugger(running: list[str]) -> None:
+    beat, clock = SessionSnapshot(SESSION, 30_000, 15_000, [], running), VirtualClock()
+    heartbeats = HeartbeatThread(
+        ConnectionOptions("a:1"), "c", clock, SeededRandom(7), lambda: beat, lambda _s, _a: None, dict
+    )
+    monitoring = vars(sys)["monitoring"]
+    with structlog.testing.capture_logs() as logs:
+        monitoring.use_tool_id(monitoring.DEBUGGER_ID, "test")
+        try:
+            heartbeats._warn_if_late(clock.monotonic_ms() - 5_000)
+        finally:
+            monitoring.free_tool_id(monitoring.DEBUGGER_ID)
+        heartbeats._warn_if_late(clock.monotonic_ms() - 5_000)
+    assert [("debugger" in log["hint"], "GIL" in log["hint"]) for log in logs] == [
+        (True, False),
+        (False, bool(running)),
+    ]
 
 
 @pytest.mark.parametrize("addresses", [1, 3, 5, 7])
