@@ -3,8 +3,30 @@
 from __future__ import annotations
 
 import os
+import threading
 
 from tq.util.submission_log import get_submission_logger
+
+
+class WrapperState:
+    """Orders the requests, lifespans and ``stop`` calls that a server's threads make concurrently.
+
+    Attributes:
+        request_lock: Held while a request starts the worker. A signal handler may call ``stop`` in that thread.
+        lifespan_lock: Held while a lifespan starts or drains the worker. It guards ``open_lifespans``.
+        last_stop: A token that identifies the latest ``stop``, or None.
+    """
+
+    def __init__(self) -> None:
+        self.request_lock = threading.RLock()
+        self.lifespan_lock = threading.Lock()
+        self.open_lifespans = 0
+        self.last_stop: object = None
+
+    def record_stop(self) -> None:
+        """Keep later requests from starting a worker, and wait for any request that is starting one."""
+        with self.request_lock:
+            self.last_stop = object()
 
 
 class EmbeddingState:
@@ -20,6 +42,12 @@ class EmbeddingState:
         self.requested_address: str | None = None
         self.selected_address: str | None = None
         self.worker_pid: int | None = None
+        self._wrappers_by_pid: dict[int, WrapperState] = {}  # A forked child must not inherit a lock that is held.
+
+    @property
+    def wrappers(self) -> WrapperState:
+        """The state that this process's wrapped applications share, even if each has its own ``Embedded`` object."""
+        return self._wrappers_by_pid.setdefault(os.getpid(), WrapperState())
 
     def explain_default_address(self) -> str | None:
         """Return why the app's client uses the default address although the app has an embedded queue."""
