@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.cluster.embedded import dying_tasks
 from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, run_script, until
-from tq import App
+from tq import App, Snooze
 from tq.app.embedded import problem_watch
 from tq.bench.processes import TQ_COMMAND
 from tq.contrib.outbox import create_tables, outbox
@@ -107,6 +107,21 @@ def test_only_one_user_of_a_queue_logs_and_another_takes_over(tmp_path, caplog):
             first.stop()
             second.stop()
     assert len(list_warnings(caplog, "tq.problems")) == 4
+
+
+def test_quoted_error_is_escaped_and_masked(tmp_path, caplog):
+    app = App(edition=2027)
+    provider = app.limit("provider", rate="100/s")
+
+    @app.task(limits=[provider])
+    def call() -> None:
+        raise Snooze(0.01, pause=provider) from OSError("\x1b[2J tq://hunter2@host\n2027-01-01 forged")
+
+    with app.embedded(tmp_path / "queue"):
+        call.submit()
+        until(lambda: list_warnings(caplog, "tq.problems"))
+    line = list_warnings(caplog, "tq.problems")[0]
+    assert [part for part in ("\x1b", "[2J", "hunter2", "\n2027") if part in line] == ["[2J"]
 
 
 STATUS_CHECK = """
