@@ -1,15 +1,16 @@
-"""Warns when a test submits to a real broker, whose workers would run the task on another database."""
+"""Warns when a test reaches a real broker, whose workers would run its tasks on another database."""
 
 from __future__ import annotations
 
 import sys
 import warnings
 from typing import Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from django.conf import settings
 from django.db import connections
 
+from tq.app.app import App
 from tq.app.interfaces import AppInterface
 from tq.client.operations.outbox import current_outbox
 from tq.errors import ConfigError
@@ -25,8 +26,13 @@ REJECTION: Final = (
     "database. Use `with tq.testing.inline(app):` or `tq.testing.memory_broker()`. If the test needs a real broker, "
     "use `with tq.Client() as client, app.use(client):`."
 )
+WEB_UI_MESSAGE: Final = (
+    "tq: a test has opened the project's real queue through the web UI, and can read and change its tasks. Point the "
+    "app at a temporary queue, for example with `override_settings(TASKS=...)`, and send the request inside "
+    "`with app.embedded(concurrency=0):`."
+)
 
-_WARNED: Final[WeakSet[AppInterface]] = WeakSet()
+_WARNED: Final[WeakKeyDictionary[AppInterface, set[str]]] = WeakKeyDictionary()
 
 
 def warn_if_testing(app: AppInterface) -> None:
@@ -38,13 +44,31 @@ def warn_if_testing(app: AppInterface) -> None:
         return
     if app._edition.rejects_real_broker_in_tests:
         raise ConfigError(REJECTION)
-    if app in _WARNED:
+    _warn_once(app, MESSAGE)
+
+
+def warn_if_testing_web_ui(app: App) -> None:
+    """Warn, once per app, if a Django test has used the mounted web UI with a queue that it has not opened itself."""
+    if not _is_testing():
         return
-    _WARNED.add(app)
+    # A process that only submits tasks does not need these modules.
+    from tq.app.embedded.active_runs import RUNS
+    from tq.app.embedded.run import is_same_queue
+
+    run = RUNS.get(app)
+    # The brokers in the settings take precedence over the directory that a test passes to `embedded`.
+    if run is None or (run.options.address is not None and not is_same_queue(app.brokers, run.options.address)):
+        _warn_once(app, WEB_UI_MESSAGE)
+
+
+def _warn_once(app: AppInterface, message: str) -> None:
+    if message in (shown := _WARNED.setdefault(app, set())):
+        return
+    shown.add(message)
     try:
-        warnings.warn(MESSAGE, RuntimeWarning, stacklevel=2)  # pytest would hide the log of a test that passes.
+        warnings.warn(message, RuntimeWarning, stacklevel=3)  # pytest would hide the log of a test that passes.
     except RuntimeWarning:  # The test may need a real broker, so `-W error` must not fail it.
-        get_submission_logger("tq.contrib.django").warning(MESSAGE)
+        get_submission_logger("tq.contrib.django").warning(message)
 
 
 def _is_testing() -> bool:
