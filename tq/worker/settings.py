@@ -32,3 +32,5 @@ class WorkerSettings:
     lets_finish: Callable[[int], bool] = lambda _grace_ms: False
     allows_replacement: bool = True  # Whether a second process may load the app while tasks delay a restart.
     allows_cleanup: bool = True  # Whether handlers that outlast the drain get time to clean up.
+    is_embedded: bool = False  # Whether the worker runs inside an application.
+    spare_threads: int = 0  # How many threads may outlast their attempts without occupying a slot.

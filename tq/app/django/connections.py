@@ -60,7 +60,7 @@ def explain_pool_wait(step_name: str, error: BaseException) -> None:
     message = (
         f"step {step_name} got no connection from Django's pool in time. A step with a `timeout` needs its own "
         "connection in addition to its task's. Unless the database is unavailable, set the pool's `max_size` to at "
-        'least twice the worker\'s `--concurrency`. `"pool": True` allows only four connections.'
+        'least twice the worker\'s concurrency. `"pool": True` allows only four connections.'
     )
     error.add_note(f"tq: {message}")
     _POOL_WAITS.warn(step_name, "tq: %s", message)

@@ -55,7 +55,18 @@ NODE_STATS: Final = (
 )
 """The statistics that reveal nothing about queues, so that a restricted API key may see them."""
 WORKER_TASK_STATS: Final = frozenset(
-    {"running", "stuck", "claimed", "completed", "failed", "stopped", "stale", "recent_completed", "recent_failed"}
+    {
+        "running",
+        "stuck",
+        "stuck_slots",
+        "claimed",
+        "completed",
+        "failed",
+        "stopped",
+        "stale",
+        "recent_completed",
+        "recent_failed",
+    }
 )
 """The statistics in a worker's heartbeat that count tasks, which may belong to hidden queues."""
 

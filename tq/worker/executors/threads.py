@@ -58,7 +58,7 @@ class ThreadExecutor:
     def start(self, attempt: RunningAttempt) -> None:
         """Run the attempt on an idle thread, or on a new thread if none is idle.
 
-        The pool needs no size limit, because the worker never runs more attempts than it has slots.
+        The pool needs no size limit, because the worker never runs more attempts than it has slots and spare threads.
         """
         if self._idle:
             thread = self._idle.pop()

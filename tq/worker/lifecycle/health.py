@@ -42,6 +42,6 @@ class WorkerHealth:
             return "the worker is not connected to a broker"
         if not core.claimer.can_renew_leases:
             return "the worker's heartbeats cannot reach a broker"
-        if sum(attempt.is_abandoned for attempt in list(core.attempts.running.values())) >= core.settings.concurrency:
+        if core.attempts.count_stuck_slots() >= core.settings.concurrency:
             return "all slots are occupied by handlers that did not stop"
         return None

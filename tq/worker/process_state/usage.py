@@ -73,7 +73,7 @@ class UsageReporter:
         # Returns whether a shutdown signal has arrived, even if the event loop has not handled it yet.
         self._is_draining = is_draining
         # Warns about leaked threads and file descriptors. The argument is the number of threads that tq itself may use.
-        self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots)
+        self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots + core.settings.spare_threads)
         self._core = core
         self._clock = clock
         self._started_ms = clock.monotonic_ms()
@@ -92,17 +92,19 @@ class UsageReporter:
         ``cpu_percent`` is relative to one CPU, since the previous call. ``stuck`` counts handlers that are still
         running although their attempts have ended. ``draining`` is present only while draining. If the worker is killed
         then, the broker releases its tasks without counting a crash. ``blocked_ms`` and ``blocked_loop`` are present
-        only while an event loop is blocked.
+        only while an event loop is blocked. An embedded worker adds ``embedded``, and ``stuck_slots``, which counts the
+        stuck handlers that have no spare thread.
         """
         cpu, rss = self._measure()
         statistics = self._core.statistics
         # Copy atomically, because the event loop keeps changing it.
         running = list(self._core.attempts.running.values())
         is_draining = self._is_draining() or self._core.state is not WorkerState.RUNNING
-        loop = self._get_unhealthy_loop()
+        loop, is_embedded = self._get_unhealthy_loop(), self._core.settings.is_embedded
         return {
             **({"draining": 1} if is_draining else {}),
             **({} if loop is None else {"blocked_ms": loop.blocked_ms, "blocked_loop": loop.name}),
+            **({"embedded": 1, "stuck_slots": self._core.attempts.count_stuck_slots()} if is_embedded else {}),
             **self._leak_monitor.measure(),
             "cpu_percent": round(cpu),
             "rss_bytes": rss,

@@ -16,11 +16,13 @@ from tq.worker.settings import WorkerSettings
 def validate_settings(settings: WorkerSettings, types: Iterable[str]) -> WorkerSettings:
     """Return the settings with their ``info`` strings made valid UTF-8. Raises ``ConfigError`` if they are invalid."""
     _check_name("the worker name", settings.name)
-    _check_names("queue", settings.queues, limits.SESSION_QUEUES_MAX, "Select this worker's queues with `--queues`.")
+    dashes = "" if settings.is_embedded else "--"
+    advice = f"Select this worker's queues with `{dashes}queues`."
+    _check_names("queue", settings.queues, limits.SESSION_QUEUES_MAX, advice)
     _check_names("task type", list(types), limits.SESSION_TYPES_MAX, "Split the app, and run a worker for each part.")
     if not 1 <= settings.concurrency <= limits.SESSION_TASKS_MAX:
         raise ConfigError(
-            f"--concurrency is {settings.concurrency}: it must be between 1 and {limits.SESSION_TASKS_MAX:,}"
+            f"{dashes}concurrency is {settings.concurrency}: it must be between 1 and {limits.SESSION_TASKS_MAX:,}"
         )
     info = {key: replace_surrogates(value) if isinstance(value, str) else value for key, value in settings.info.items()}
     return attrs.evolve(settings, info=info)

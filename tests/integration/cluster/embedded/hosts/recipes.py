@@ -41,6 +41,7 @@ from tasks import thumbnail
 
 urlpatterns = [path("thumbnails/<name>", lambda request, name: HttpResponse(thumbnail.submit(name).id))]
 """
+DJANGO_HEALTH_URL = 'from task_queue import health\nurlpatterns += [path("health", health)]\n'
 DJANGO_WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()\n"
 DJANGO_ASGI = DJANGO_WSGI.replace("wsgi", "asgi")
 DJANGO_START_0_11 = "from tq.contrib.django import app\napp.embedded().start()\n"
@@ -96,7 +97,12 @@ FLASK = _TASKS | _from_guide("web.py", "serve.py")
 FLASK_MAIN = FLASK | {
     "web.py": FLASK["web.py"] + 'if __name__ == "__main__":\n    web.run(debug=True, port=int(os.environ["PORT"]))\n'
 }
-DJANGO = _DJANGO | {"wsgi.py": DJANGO_WSGI + GUIDE_FILES["wsgi.py"], "asgi.py": DJANGO_ASGI + GUIDE_FILES["asgi.py"]}
+DJANGO = _DJANGO | {
+    "task_queue.py": GUIDE_FILES["task_queue.py"],
+    "urls.py": DJANGO_URLS + DJANGO_HEALTH_URL,
+    "wsgi.py": DJANGO_WSGI + GUIDE_FILES["wsgi.py"],
+    "asgi.py": DJANGO_ASGI + GUIDE_FILES["asgi.py"],
+}
 DJANGO_DAPHNE = DJANGO | {"asgi.py": DJANGO["asgi.py"] + "queue.start()\n"}
 FLASK_0_11 = _TASKS | {"web.py": FLASK_WEB_0_11}
 DJANGO_0_11 = _DJANGO | {"asgi.py": DJANGO_ASGI + DJANGO_START_0_11}

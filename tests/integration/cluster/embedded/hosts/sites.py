@@ -56,11 +56,14 @@ class Site:
 
     def visit(self) -> None:
         """Send a request that submits nothing."""
-        self.wait_for("the host responds", lambda: self._post("/"))
+        self.wait_for("the host responds", lambda: self._request("POST", "/"))
 
     def submit(self) -> None:
         """Submit the guide's task through the host."""
-        assert self._post("/thumbnails/cat.png") == 200
+        assert self._request("POST", "/thumbnails/cat.png") == 200
+
+    def is_healthy(self) -> bool:
+        return self._request("GET", "/health") == 200
 
     def edit(self) -> None:
         """Change the task's result from "old" to "edited"."""
@@ -94,6 +97,10 @@ class Site:
             tasks = [task for task in client.list_all() if not task.type.endswith("tick")]
             return sorted(json.loads(client.get(task.id).result or f'"{task.state}"') for task in tasks)
 
+    def count_crashes(self) -> int:
+        with self.connect() as client:
+            return sum(client.get(task.id).crashes for task in client.list_all() if not task.type.endswith("tick"))
+
     def wait_for_results(self) -> list[str]:
         self.wait_for("the tasks finish", lambda: not {"pending", "running", "scheduled"} & set(self.read_results()))
         return self.read_results()
@@ -108,9 +115,9 @@ class Site:
         with socket.socket() as connection:
             return connection.connect_ex(("127.0.0.1", self.port)) == 0
 
-    def _post(self, path: str) -> int | None:
+    def _request(self, method: str, path: str) -> int | None:
         with suppress(ConnectionError), closing(HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)) as connection:
-            connection.request("POST", path, headers={"Connection": "close"})
+            connection.request(method, path, headers={"Connection": "close"})
             return connection.getresponse().status
         return None
 

@@ -33,6 +33,8 @@ TASKS_AFTER_EDIT = 8
 def start_site(sandbox: Sandbox, host: Host) -> Site:
     site = host.site(sandbox, host.files, host.command)
     start(site, host)
+    if any("health_problem" in text for text in host.files.values()):
+        site.wait_for("the health route reports no problem", site.is_healthy)
     return site
 
 
@@ -109,6 +111,7 @@ def test_tasks_and_schedules_continue_after_sigterm_and_sigkill(sandbox, name):
         pids = start(site, host)
         site.wait_for("a schedule runs", lambda: site.read_pids("ticks"))
         assert site.wait_for_results() == ["old"] * count
+        assert event not in host.sigterm.value or site.count_crashes() == 0
         repeated_by = site.read_pids("began")[1:]
         assert len(repeated_by) == (0 if has_drained else 1)
         assert {*repeated_by, *site.read_pids("ticks")} <= pids
@@ -155,6 +158,7 @@ def test_edit_drains_the_running_task_and_replaces_the_code(sandbox, name):
         site.submit()
     assert site.wait_for_results() == ["old" if host.edit is Edit.PRELOADED else "edited"] * TASKS_AFTER_EDIT + ["old"]
     assert len(site.read_pids("began")) == TASKS_AFTER_EDIT + 1
+    assert site.count_crashes() == 0
     stop(site)
 
 
@@ -170,6 +174,7 @@ def test_reload_resumes_a_durable_task_without_repeating_its_stored_step(sandbox
     assert site.wait_for_results() == ["edited"]
     old_pid, _new_pid = site.read_pids("began")
     assert site.read_pids("charged") == [old_pid]
+    assert site.count_crashes() == 0
     stop(site)
 
 
@@ -247,3 +252,16 @@ def test_preloading_master_leaves_the_queue_to_the_user_of_its_workers(sandbox):
     stop(site)
     assert site.queue.owner() == "nobody"
     assert len([line for line in site.host.tail().splitlines() if str(site.queue) in line and "tmpfs" not in line]) == 1
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["fastapi-uvicorn", "flask-gunicorn-preload", "django-gunicorn"])
+def test_task_that_outlasts_the_drain_after_sigterm_counts_no_crash(sandbox, name):
+    host = HOSTS[name]._replace(files=recipes.with_durable_task(HOSTS[name].files))
+    site = start_site(sandbox, host)
+    hold_task(site)
+    stop(site)
+    site.edit()
+    start(site, host)
+    assert (site.wait_for_results(), site.count_crashes()) == (["edited"], 0)
+    stop(site)
