@@ -91,6 +91,13 @@ def echo_advice(text: str) -> None:
     echo_line(with_address(text))
 
 
+def uses_embedded_queue() -> bool:
+    """Return whether the running command's address is that of an embedded queue."""
+    from tq.protocol.addresses import is_embedded  # `tq --help` must not load the protocol.
+
+    return is_embedded(BROKERS.get())
+
+
 def with_address(text: str) -> str:
     """Add an embedded queue's address to the commands in a message. Never pass a task's data."""
     return address_commands(text, BROKERS.get())

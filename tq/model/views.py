@@ -230,6 +230,14 @@ class BlockedView(TypedDict, total=False):
     blocked_schedules: list[BlockedScheduleView]
 
 
+class ReadyTypeView(TypedDict):
+    """A queue's claimable tasks of one type. Clients pass it on as JSON."""
+
+    type: str
+    count: int  # It omits the tasks that are queued behind another with the same key.
+    since: float  # The Unix time at which the oldest one became ready.
+
+
 class QueueView(BlockedView, FindingsView):
     """A queue's task counts and settings, as QUEUES returns them."""
 
@@ -247,6 +255,7 @@ class QueueView(BlockedView, FindingsView):
     settings: QueueSettingsView
     diverged: int  # The number of paused durable tasks.
     ready_types: list[str]  # A sample of the task types that have ready tasks.
+    ready_by_type: NotRequired[list[ReadyTypeView]]  # Absent if it would only repeat the number of pending tasks.
     oldest_ready_ms: int | None
     oldest_ready_age_ms: int  # 0 if no task is ready.
 

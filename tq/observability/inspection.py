@@ -8,7 +8,7 @@ from typing import Any, Final
 from tq.errors import PermissionDenied, TqError
 from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import Failures, check_failure_group, list_problems
-from tq.observability.node_diagnostics import Problem
+from tq.observability.node_diagnostics import Problem, is_embedded_queue
 
 TIMEOUT_S: Final = 5.0
 UNCHECKED: Final = "unchecked"
@@ -57,7 +57,10 @@ class Inspection:
     def list_gaps(self) -> list[Problem]:
         """Return an ``unchecked`` problem for each kind of data that is missing."""
         if STATUS in self._responses and not self._has_leader():
-            return [Problem(UNCHECKED, "now", "Cannot check the tasks and workers while the cluster has no leader")]
+            cause = (
+                "the broker is starting" if is_embedded_queue(self._responses[STATUS]) else "the cluster has no leader"
+            )
+            return [Problem(UNCHECKED, "now", f"Cannot check the tasks and workers while {cause}")]
         return [_report_gap(subject, error) for method, error in self._errors.items() if (subject := SUBJECTS[method])]
 
     def list_deaths(self) -> list[tuple[Failures, Problem]] | None:

@@ -12,6 +12,7 @@ import attrs
 
 from tq.model.explain_facts import ExplainFacts, is_argument_error
 from tq.observability.diagnostics import Worker
+from tq.observability.remedies import EMBEDDED_REMEDIES
 from tq.util.shell_quote import command
 from tq.util.suggest import describe_similar_work
 
@@ -37,17 +38,19 @@ _BY_DEAD_REASON: Final = {
 }
 
 
-def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[Suggestion]:
+def suggest_fixes(
+    facts: ExplainFacts, workers: Iterable[Worker] = (), *, is_embedded: bool = False
+) -> list[Suggestion]:
     """Return advice for a pending, snoozed or failed task, given the ``facts`` that the broker's ``explain`` returned.
 
     ``workers`` are the connected workers. If none handles the task's type, similar names among their types point to a
-    typo.
+    typo. ``is_embedded`` is whether the task is in an embedded queue.
     """
     if facts.get("is_undone_by_parent"):
         return [*_suggest_for_undos(facts), Suggestion(RERUN_PARENT)]
     match facts["state"]:
         case "pending":
-            return _suggest_for_pending(facts, workers)
+            return _suggest_for_pending(facts, workers, is_embedded=is_embedded)
         case "scheduled" if facts.get("ends_before_due"):
             return [Suggestion("`expires_in` and `deadline` include delays, so submit the task with a longer limit")]
         case "scheduled" if facts.get("celery") and is_argument_error(facts.get("snooze_error", "")):
@@ -58,7 +61,7 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
             )
             return [Suggestion(advice)]
         case "scheduled" | "waiting" if facts.get("has_worker") is False:
-            return _suggest_worker(facts, workers)
+            return _suggest_worker(facts, workers, is_embedded=is_embedded)
         case "scheduled" | "waiting" if facts.get("snooze_error"):
             return [Suggestion("a snooze uses no attempt, so it repeats until the cause of this error is gone")]
         case "dead" | "cancelled" if facts.get("is_undone"):
@@ -121,7 +124,7 @@ def _suggest_for_chord(facts: ExplainFacts) -> list[Suggestion]:
     return [Suggestion(text, command("tq list --payload {}", fields["group"]))]
 
 
-def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
+def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker], *, is_embedded: bool) -> list[Suggestion]:
     """Return advice for the first reason why a pending task has not started.
 
     The reasons are checked in this order: a paused queue, no suitable worker, a limit, and other tasks ahead of it.
@@ -130,20 +133,24 @@ def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
     if facts.get("has_worker") is False:
-        return _suggest_worker(facts, workers)
+        return _suggest_worker(facts, workers, is_embedded=is_embedded)
     if blocked := _describe_blocking_limit(facts):
         text = f"adding workers will not help, because a limit is blocking this task. It can start {blocked.text}"
         return [Suggestion(text, blocked.command)]
+    if facts.get("ahead") and is_embedded:
+        return [Suggestion(f"to run more tasks concurrently, {EMBEDDED_REMEDIES.backlog.action}")]
     if facts.get("ahead"):
         text = "to run more tasks concurrently, add workers or raise their concurrency"
         return [Suggestion(text, "tq worker MODULE --concurrency N")]
     return []
 
 
-def _suggest_worker(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
+def _suggest_worker(facts: ExplainFacts, workers: Iterable[Worker], *, is_embedded: bool) -> list[Suggestion]:
     queue, type_ = facts["queue"], facts["type"]
     similar = "" if facts.get("draining_workers") else describe_similar_work(workers, type_)
     start = Suggestion(f"start a worker that has a handler for {type_}", command("tq worker MODULE --queues {}", queue))
+    if is_embedded:
+        start = Suggestion(f"start or restart the application, which must import {type_} and serve the queue {queue}")
     return [Suggestion(similar), start] if similar else [start]
 
 

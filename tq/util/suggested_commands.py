@@ -24,7 +24,7 @@ _END_OF_OPTIONS: Final = frozenset({"--", "|", ">", ">>", "<", "&&", "||"})
 
 def address_commands(text: str, brokers: object) -> str:
     """Apply ``address_command`` to each command in backticks. Pass only tq's own messages, never a task's data."""
-    if not _is_embedded(brokers) or "`tq " not in text:
+    if not is_embedded(brokers) or "`tq " not in text:
         return text
     return _SUGGESTION.sub(lambda match: f"`{address_command(match[1], brokers)}`", text)
 
@@ -36,7 +36,7 @@ def address_command(command: str, brokers: object) -> str:
     environment. A command that already has the option, or does not accept it, is returned unchanged.
     """
     words = re.findall(_WORD, command)
-    if not _is_embedded(brokers) or words[:1] != ["tq"] or len(words) < 2 or words[1].startswith("-"):
+    if not is_embedded(brokers) or words[:1] != ["tq"] or len(words) < 2 or words[1].startswith("-"):
         return command
     end = next((index for index, word in enumerate(words) if word in _END_OF_OPTIONS), len(words))
     words, rest = words[:end], words[end:]
@@ -51,6 +51,6 @@ def address_command(command: str, brokers: object) -> str:
     return " ".join([*words, "--brokers", quote(str(brokers)), *rest])
 
 
-def _is_embedded(brokers: object) -> bool:
-    """Repeat ``tq.protocol.addresses.is_embedded``, which this layer may not import."""
+def is_embedded(brokers: object) -> bool:
+    """Repeat ``tq.protocol.addresses.is_embedded``, for the layers that may not import it."""
     return isinstance(brokers, str) and brokers.startswith(f"{_EMBEDDED}/")

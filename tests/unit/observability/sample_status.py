@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import attrs
@@ -18,3 +19,6 @@ CHARGES = FailureGroup(
     "pay", "charge", "shop.CardRefused", "shop/pay.py:charge", 700, 0, 1.0, 9.0, "no", "id", (90, 310, 300)
 )
 TYPO = attrs.evolve(MAIL, name="emial", pending={"normal": 2}, oldest_ready_at=0.5)
+
+CLUSTER_TERMS = re.compile(r"leader|majorit|quorum|elect(ed|ion)|tq worker|start (a|more|the) worker", re.IGNORECASE)
+"""Words that do not help the owner of an embedded application."""

@@ -20,7 +20,7 @@ from tq.cli.base import (
     parse_watch_interval,
     reports_errors,
 )
-from tq.cli.console import echo_line, print_message
+from tq.cli.console import echo_line, print_message, uses_embedded_queue
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 
@@ -112,7 +112,8 @@ def _print_workers(env: CliEnv, worker_infos: list[dict[str, Any]], lines_max: i
             env, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, lines_max, wide=wide
         )
     if not rows:
-        print_message("no workers are connected. Start one with `tq worker MODULE`")
+        advice = "Start or restart the application" if uses_embedded_queue() else "Start one with `tq worker MODULE`"
+        print_message(f"no workers are connected. {advice}")
 
 
 def _build_row(worker: dict[str, Any]) -> dict[str, Any]:

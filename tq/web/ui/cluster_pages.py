@@ -12,8 +12,8 @@ from tq import limits
 from tq.client.models import History, QueueInfo, TaskInfo
 from tq.client.operations.api_keys import Change
 from tq.model.status import ClusterStatus
-from tq.observability.diagnostics import list_problems
-from tq.observability.node_diagnostics import Problem, list_newcomers
+from tq.observability.diagnostics import check_queue, choose_remedies, group_by_queue, list_problems, rank_problem
+from tq.observability.node_diagnostics import Problem, format_headline, is_embedded_queue, list_newcomers
 from tq.web.api import crons, queues
 from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
 from tq.web.ui import activity
@@ -37,8 +37,6 @@ RUNNING_SCANNED_MAX: Final = 500
 CHANGES_SHOWN: Final = 5
 PROBLEMS_SHOWN: Final = 3
 """How many problems the overview lists before it folds the rest, so that the chart starts on the first screen."""
-HEALTHY_STATUS: Final = cast(ClusterStatus, {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]})
-"""A cluster status without problems, for listing only the problems of a queue."""
 
 
 async def show_overview(page: PageRequest) -> Response:
@@ -112,16 +110,15 @@ async def show_queue(page: PageRequest) -> Response:
         lambda: fetch_or_none(client.cluster_status(timeout=LEADER_TIMEOUT_S)),
     )
     queue = existing or QueueInfo(name)
-    # `_filter_marks` removes other queues' events from the chart. `list_problems` receives the dummy status of a
-    # healthy cluster, so that it reports only this queue's problems.
+    own_workers = None if workers is None else group_by_queue(workers).get(name, [])
+    remedies = choose_remedies(workers or (), is_embedded_queue=page.site.renderer.is_embedded)
     return page.render(
         "queue.html",
         queue=queue,
         workers=workers,
         activity=activity.build_activity(request.query_params, history and _filter_marks(history, status, name)),
         defaults=_get_queue_defaults(status),
-        # The page already shows the number of dead tasks.
-        problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
+        problems=sorted(check_queue(queue, own_workers, remedies), key=rank_problem),
         run_times=() if history is None else history.run_times,
     )
 
@@ -235,6 +232,8 @@ def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
 
 def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
     """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
+    if is_embedded_queue(status):
+        return format_headline(status)
     for problem in problems:
         if problem.code in OUTAGES:
             headline, _details = OUTAGES[problem.code]

@@ -11,7 +11,7 @@ from typing import Final, Literal
 import attrs
 
 from tq.client.models import History, QueueInfo
-from tq.observability.node_diagnostics import Problem
+from tq.observability.node_diagnostics import Problem, is_embedded_queue
 from tq.util.quantities import pluralize
 from tq.util.time_format import format_rough_duration
 from tq.web.overview import Overview
@@ -65,6 +65,8 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
             return HealthSummary("well", "Healthy.", activity)
         return HealthSummary("later", f"Running, with {pluralize(len(problems), 'non-urgent problem')}.", activity)
     outage = next((problem for problem in urgent if problem.code in OUTAGES), None)
+    if outage is not None and is_embedded_queue(overview.status):
+        return HealthSummary("now", f"{outage.text}.", DATA_IS_SAFE)
     if outage is not None:
         headline, details = OUTAGES[outage.code]
         return HealthSummary("now", headline, f"{details} {DATA_IS_SAFE}")

@@ -19,9 +19,12 @@ CELERY_BUILTIN_PREFIX: Final = "celery."
 """The prefix of the built-in tasks that every Celery worker registers."""
 
 
-def suggest_actions(facts: ExplainFacts, workers: Sequence[WorkerInfo] | None) -> list[Suggestion]:
+def suggest_actions(
+    facts: ExplainFacts, workers: Sequence[WorkerInfo] | None, *, is_embedded: bool = False
+) -> list[Suggestion]:
     """Return the advice for a task's page. ``workers`` is None if they cannot be listed."""
-    return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in suggest_fixes(facts, workers or ())]
+    fixes = suggest_fixes(facts, workers or (), is_embedded=is_embedded)
+    return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in fixes]
 
 
 def suggest_cleanup_actions(facts: ExplainFacts) -> list[Suggestion]:
