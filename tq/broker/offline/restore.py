@@ -26,10 +26,11 @@ from tq.broker.offline.read_tasks import retry_if_full
 from tq.broker.offline.recover_state import NO_LOSS, AcceptedLoss
 from tq.broker.offline.stopped_node import LogPosition, open_stopped_node
 from tq.broker.replica.snapshot_install import add_missing_checksums
+from tq.broker.server.addresses import UNIX_SOCKET_NAME
 from tq.errors import ConfigError
 from tq.raft.log import checksummed_file
 from tq.raft.log.recovery import create_restored_journal
-from tq.raft.membership import bootstrap, rollback_detection
+from tq.raft.membership import bootstrap, other_clusters, rollback_detection
 from tq.raft.membership.bootstrap import SET_ASIDE_PATTERN
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply import StateMachine, encode_entry
@@ -42,6 +43,10 @@ from tq.store.tables import Table
 from tq.system import LOCK_NAME, Clock, Disk, Random, RealDisk
 
 DIRECTORIES = ("raft", "store", "store.new", "store.next")
+WAITING_NODE_FILES = frozenset(
+    {bootstrap.FILE_NAME, other_clusters.FILE_NAME, rollback_detection.FILE_NAME, UNIX_SOCKET_NAME}
+)
+"""The files that a broker writes before it belongs to a cluster. They hold neither tasks nor votes."""
 
 
 @attrs.frozen
@@ -76,12 +81,10 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
         OSError: The disk failed.
     """
     record = bootstrap.read_identity(disk)
-    is_unadmitted = record is not None and record.is_joiner and not record.is_formed
+    is_unadmitted = record is not None and not record.is_formed and not record.is_restored
     if _is_interrupted(record):
         _clear(disk)
-    elif (names := _data_files(disk)) and not (
-        is_unadmitted and set(names) <= {bootstrap.FILE_NAME, rollback_detection.FILE_NAME}
-    ):
+    elif (names := _data_files(disk)) and not (is_unadmitted and set(names) <= WAITING_NODE_FILES):
         check_not_restored(disk)
         raise ConfigError(
             f"cannot restore: the data directory is not empty ({', '.join(names[:4])}), and a restore never "
@@ -301,8 +304,8 @@ def finish(disk: Disk, random: Random, index: int) -> None:
 
 
 def _data_files(disk: Disk) -> list[str]:
-    """Return the directory's entries, except for the lock file and the directories of files that were moved aside."""
-    excluded = (LOCK_NAME, rebuild.LOST_AND_FOUND)
+    """Return the directory's entries, except for empty markers and the directories of files that were moved aside."""
+    excluded = (LOCK_NAME, bootstrap.NEW_CLUSTER_FILE, rebuild.LOST_AND_FOUND)
     return [name for name in disk.list() if name not in excluded and not SET_ASIDE_PATTERN.fullmatch(name)]
 
 

@@ -23,7 +23,8 @@ of the initial members' incarnations, so only a real initial member can still pr
 node, so one node that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise
 when an unlisted node of another cluster contacts it. That is safe because it has never voted. To give existing members
 time to connect, a node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be
-detected, so ``cluster.bootstrap`` can forbid founding altogether.
+detected, so ``cluster.bootstrap`` can forbid founding altogether. ``NEW_CLUSTER_FILE`` overrides that setting for one
+founding. It is in the data directory, so a lost disk loses the permission.
 
 **A node among foreign peers rejects clients.** A node that was once started alone has a cluster of its own. If at least
 as many of its configured peers belong to another cluster as to its own, it has a *conflict*
@@ -90,6 +91,7 @@ from tq.system import Disk, Random
 
 FILE_NAME: Final = "identity"
 TEMPORARY_NAME: Final = FILE_NAME + checksummed_file.TEMPORARY_SUFFIX
+NEW_CLUSTER_FILE: Final = "new-cluster"
 SET_ASIDE_PATTERN: Final = re.compile(r"lost-([0-9]+)")
 """The names of subdirectories that hold the files of an earlier incarnation."""
 MAGIC: Final = b"tqID"
@@ -178,7 +180,7 @@ class Identity:
     Args:
         peers: the ids of all configured nodes, with or without this one.
         has_journal: whether the directory already holds a journal.
-        may_bootstrap: whether an empty directory may found a cluster (``cluster.bootstrap``).
+        may_bootstrap: whether an empty directory may found a cluster without ``NEW_CLUSTER_FILE``.
         delays_bootstrap: promise nothing until ``end_bootstrap_delay`` is called. A node without peers ignores this.
 
     Attributes:
@@ -254,6 +256,7 @@ class Identity:
     def _load_or_create(self, disk: Disk, random: Random, node_id: str, *, has_journal: bool) -> IdentityRecord:
         """Read the identity file. In an empty data directory, create it with a new random directory id."""
         try:
+            self._may_bootstrap |= disk.exists(NEW_CLUSTER_FILE)
             record = load_identity(disk)
             if record is None:
                 if has_journal:
@@ -266,6 +269,7 @@ class Identity:
                     raise ConfigError(damage_messages.describe_bootstrap_disabled(node_id))
                 record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES))
                 _write(disk, record)
+            _expire_new_cluster_file(disk, record)  # The process may have stopped right after it stored the record.
         except OSError as error:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
@@ -885,3 +889,11 @@ def load_identity(disk: Disk) -> IdentityRecord | None:
 
 def _write(disk: Disk, record: IdentityRecord) -> None:
     checksummed_file.replace(disk, FILE_NAME, record.encode())
+    _expire_new_cluster_file(disk, record)
+
+
+def _expire_new_cluster_file(disk: Disk, record: IdentityRecord) -> None:
+    """Durably delete the file if the directory has formed or joined a cluster, or holds a completed restore."""
+    if (record.is_formed or record.admitted_index) and disk.exists(NEW_CLUSTER_FILE):
+        disk.remove(NEW_CLUSTER_FILE)
+        disk.sync_directory()
