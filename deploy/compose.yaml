@@ -22,6 +22,7 @@ services:
   # Only this service builds the image, because concurrent builds of one tag can conflict.
   config:
     image: ${TQ_IMAGE:-tq}
+    pull_policy: never # an image named tq in a registry is not this project's
     build: {context: .., dockerfile: deploy/Dockerfile}
     restart: "no"
     entrypoint: [sh, -ec]
