@@ -199,8 +199,9 @@ test-costs: $(INSTALLED)  ## measure the core's unit tests, and list those that 
 test-bounds: $(INSTALLED)  ## test tq with the lowest and with the newest allowed versions of its dependencies
 	$(BIN)/python -m tests.tools.dependency_bounds
 
-containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
-	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/test_composition.py tests/system/deploy/test_embedded.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
+containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python] [ONLY=name]
+	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v -o faulthandler_timeout=0 $(if $(ONLY),-k "$(ONLY)") \
+		$(patsubst %,tests/system/deploy/test_%.py,composition embedded one_machine three_machines install_safety install_upgrades)
 
 kubernetes: $(INSTALLED)  ## test the Helm chart and the manifests against a Kubernetes control plane; needs root, see docs/operations/kubernetes.md
 	TQ_KUBERNETES=1 $(BIN)/python -m pytest -v -o faulthandler_timeout=0 tests/system/deploy/kubernetes

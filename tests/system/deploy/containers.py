@@ -6,11 +6,14 @@ caches it. Only one run can be in progress on a machine, because podman shares o
 
 from __future__ import annotations
 
+import json
 import os
+import shlex
 import shutil
 import subprocess
 import tempfile
 import time
+import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -59,32 +62,46 @@ def skip_reason() -> str | None:
     )
 
 
-class Podman:
-    """Runs podman in a network namespace, so that its networks leave nothing behind on the host.
+class Engine:
+    """Runs a container engine's command-line client in the engine's namespaces."""
 
-    Leaving the ``with`` block removes the containers.
-    """
-
-    def __init__(self) -> None:
-        self._space = Namespace("podman")
-        self._folder = tempfile.TemporaryDirectory(prefix="tq-podman-")
-        settings = Path(self._folder.name, "containers.conf")
-        settings.write_text(SETTINGS)
-        self.environ = {**os.environ, "CONTAINERS_CONF": str(settings)}
-        self._started: list[str] = []
-        self._service: subprocess.Popen[str] | None = None
+    def __init__(self, client: str, space: Namespace, environ: dict[str, str]) -> None:
+        self._client, self._space, self.environ = client, space, environ
 
     def __call__(self, *arguments: str, **options: Any) -> str:
-        return self._space.run("podman", *arguments, env=self.environ, **options)
+        return self._space.run(self._client, *arguments, env=self.environ, **options)
 
     def run_on_host(self, *argv: str) -> str:
         """Run a command on the containers' host and return its output."""
         return self._space.run(*argv)
 
     def follow(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start a podman command and return the process, so that the caller can read its output."""
-        command = [*self._space.into, "podman", *arguments]
+        """Start a client command and return the process, so that the caller can read its output."""
+        command = [*self._space.into, self._client, *arguments]
         return subprocess.Popen(command, env=self.environ, stdout=subprocess.PIPE, text=True)
+
+    def run_compose(self, argv: Sequence[str], environ: dict[str, str]) -> str:
+        """Run a Compose client that uses this engine."""
+        return self._space.run(*argv, env={**self.environ, **environ}, timeout=BUILD_SECONDS_MAX)
+
+
+class Podman(Engine):
+    """Runs podman in a network namespace, so that its networks leave nothing behind on the host.
+
+    Leaving the ``with`` block removes the containers.
+    """
+
+    def __init__(self) -> None:
+        self._folder = tempfile.TemporaryDirectory(prefix="tq-podman-")
+        settings = Path(self._folder.name, "containers.conf")
+        settings.write_text(SETTINGS)
+        super().__init__("podman", Namespace("podman"), {**os.environ, "CONTAINERS_CONF": str(settings)})
+        self._started: list[str] = []
+        self._service: subprocess.Popen[str] | None = None
+
+    def check_health(self, container: str) -> None:
+        """Run the image's health check explicitly, because podman needs systemd to schedule it."""
+        self("healthcheck", "run", container)
 
     def start(self, name: str, *arguments: str) -> None:
         self._started.append(name)
@@ -109,16 +126,19 @@ class Podman:
                 run(["podman", "import", str(packed), BASE], self.environ)
         return BASE
 
+    def base_with_wheels(self, *sources: Path) -> str:
+        """Return a base image in which pip can install tq from these source trees without a network."""
+        lines = [f"FROM {self.base()}", "RUN python3 -m venv /tmp/pip"]
+        lines += [f"RUN {json.dumps(['sh', '-ec', _format_download(source)])}" for source in sources]
+        lines += [r"RUN printf '[global]\nno-index = true\nfind-links = /wheels\n' > /etc/pip.conf"]
+        return self.build("localhost/tq-test-wheels", "\n".join(lines))
+
     def tq(self) -> str:
         """Build deploy/Dockerfile."""
         return self.build(TQ, ROOT / "deploy" / "Dockerfile", f"--build-arg=BASE={self.base()}", "--format=docker")
 
     def prometheus(self) -> str:
         return self.build("localhost/tq-test-prometheus", PROMETHEUS.format(base=self.base()))
-
-    def run_compose(self, argv: Sequence[str], environ: dict[str, str]) -> str:
-        """Run a Compose client that uses this podman."""
-        return self._space.run(*argv, env={**self.environ, **environ}, timeout=BUILD_SECONDS_MAX)
 
     def serve_docker_api(self) -> dict[str, str]:
         """Serve the Docker API on a private socket, and return the environment that points Docker's clients to it."""
@@ -155,6 +175,19 @@ def eventually(description: str, condition: Callable[[], bool], logs: Callable[[
                 raise
         assert time.monotonic() < deadline, f"not within {timeout:g} s: {description}\n{logs()[-8_000:]}"
         time.sleep(0.2)
+
+
+def _format_download(source: Path) -> str:
+    """Return a command that lists the dependencies itself, so that its layer stays cached until they change."""
+    metadata = tomllib.loads((source / "pyproject.toml").read_text())
+    extras = metadata["project"]["optional-dependencies"]
+    names = (
+        metadata["build-system"]["requires"] + metadata["project"]["dependencies"] + extras["certs"] + extras["grpc"]
+    )
+    pins = shlex.quote((source / "deploy" / "constraints.txt").read_text())
+    return (
+        f"echo {pins} > /tmp/pins; /tmp/pip/bin/pip wheel --use-pep517 -q -w /wheels -c /tmp/pins {shlex.join(names)}"
+    )
 
 
 def run(argv: Sequence[str], environ: dict[str, str], text: str = "") -> None:

@@ -16,7 +16,7 @@ from tq.config import load
 HOSTS = ("broker1", "broker2", "broker3")
 SERVICES = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"]
 KEYS = SERVICES["keys"]
-INSTRUCTIONS = "".join(script for _words, script in blocks("Three-node cluster"))
+INSTRUCTIONS = "".join(script for _words, script in blocks("Manual installation"))
 
 
 def bootstrap(folder: Path, host: str) -> str:
@@ -40,6 +40,10 @@ def test_bootstrap_is_disabled_once_cluster_is_ready(
 
 def test_only_the_service_that_runs_first_builds_the_image() -> None:
     assert [name for name, service in SERVICES.items() if "build" in service] == ["config"]
+
+
+def test_compose_never_pulls_the_tq_image() -> None:
+    assert {service.get("pull_policy") for service in SERVICES.values() if "TQ_IMAGE" in service["image"]} == {"never"}
 
 
 def test_compose_may_write_the_configuration() -> None:

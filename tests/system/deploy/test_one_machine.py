@@ -19,13 +19,20 @@ WATCHDOG_OVERRIDE = "/run/systemd/system/tq-broker.service.d/short.conf"
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Machines]:
     with machines("alone") as machine:
-        machine.follow("Single node", first=1)
+        machine.follow("Single node")
         yield machine
 
 
 def test_tasks_complete(machine: Machines) -> None:
     assert machine.run("tq submit --type=echo --payload=hello --wait") == "hello"
     assert machine.run("tq submit --type=compute --payload=100 --wait") == "25"  # in a child process
+
+
+def test_repeated_installation_creates_no_second_cluster_on_an_empty_disk(machine: Machines) -> None:
+    machine.run("systemctl stop tq-broker; mv /var/lib/tq /var/lib/unmounted")
+    machine.fail("deploy/install.sh single")
+    machine.run("systemctl stop tq-broker; test ! -e /var/lib/tq/identity")
+    machine.run("rm -r /var/lib/tq; mv /var/lib/unmounted /var/lib/tq; deploy/install.sh single; tq cluster wait-ready")
 
 
 def test_http_api_is_served(machine: Machines) -> None:

@@ -45,9 +45,14 @@ class Machines:
             self.type(line)
 
     def type(self, line: str, on: str = "broker1") -> None:
-        """Run a documented command line, emulating ssh, scp, chown and systemctl."""
+        """Run a documented command line, emulating install.sh, ssh, scp, chown and systemctl."""
         host = self.hosts[on]
-        match shlex.split(line):
+        match shlex.split(line.replace("~/", "")):
+            case ["deploy/install.sh", "nodes", *patterns]:
+                for pattern in patterns:
+                    for directory in sorted(self.folder.glob(pattern)):
+                        self.hosts[directory.name].run("cp", "-rT", str(directory), "/etc/tq")
+                        self.type("systemctl restart tq-broker", directory.name)
             case ["ssh", name, commands]:
                 for command in commands.split(" && "):
                     self.type(command, name)

@@ -218,9 +218,11 @@ def _init_machines(
     for future_host in future_hosts:
         certs.check_host(future_host)
     name = requested_name or DEFAULT_NAME
-    first_config = None if single_node_file is None else first_node.load_single_node(single_node_file)
-    if first_config is not None:
-        machines[0] = attrs.evolve(machines[0], existing_config=first_config)
+    first_config = None
+    if single_node_file is not None:
+        first_config = first_node.load_single_node(single_node_file)
+        existing_hash = first_node.hash_file(single_node_file)
+        machines[0] = attrs.evolve(machines[0], existing_config=first_config, existing_hash=existing_hash)
         name = first_config.config.cluster.name
         client_port, _peer_port, _metrics_port = machines[0].ports
         if machines[0].port not in (None, client_port):
@@ -265,8 +267,8 @@ def _init_machines(
     elif first_config is not None:
         _print_first_node_steps(machines[0], single_node_file, written[0])
         print_message(
-            "next, copy the other directories to their machines, start the brokers there, and run "
-            f"`{_format_add_command(names[1:])}`"
+            "next, copy the other directories to their machines and start the brokers there. `deploy/install.sh nodes "
+            f"DIRECTORY...` performs both steps. Then run `{_format_add_command(names[1:])}`"
         )
         print_message(
             "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
@@ -284,8 +286,8 @@ def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list
             "configuration and restart it before you continue"
         )
     print_message(
-        "wrote the configuration. Copy each directory to its machine, start the brokers there, and then run "
-        f"`{_format_add_command(new_names)}`"
+        "wrote the configuration. Install it with `deploy/install.sh nodes DIRECTORY...`, or copy each directory to "
+        f"its machine and start the brokers there. Then run `{_format_add_command(new_names)}`"
     )
 
 
@@ -307,7 +309,8 @@ def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
         )
         return
     print_message(
-        "wrote the configuration. Copy each directory to its machine, and run `tq broker --config broker.toml` there"
+        "wrote the configuration. Install it with `deploy/install.sh nodes --new-cluster DIRECTORY...`, or "
+        "copy each directory to its machine and run `tq broker --config broker.toml` there"
     )
     print_message(
         f"store {folder / config_init.CA_KEY_FILE} securely, outside the cluster. Anyone who has it can issue "

@@ -37,11 +37,13 @@ class Machine:
     Attributes:
         port: The client port, or None for the default ports. Several nodes can share a host by using different ports.
         existing_config: The node's previous configuration, if it is a single node that keeps its data.
+        existing_hash: The SHA-256 hash of that configuration's file, which permits ``deploy/install.sh`` to replace it.
     """
 
     host: str
     port: int | None = None
     existing_config: LoadedConfig | None = None
+    existing_hash: str = ""
 
     @property
     def name(self) -> str:
@@ -221,9 +223,10 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is
         data_dir = "data"
         tls_clients_line = "clients = true  # Requires TLS even though the node listens only on this machine.\n"
         auth_required_line = "required = true\n"
+    origin_line = f"# It replaces the file with the SHA-256 {machine.existing_hash}.\n" if machine.existing_hash else ""
     return f"""\
 # Configuration for the broker on {machine.name}.
-# To list all settings with their values and descriptions, run `tq config show --config {CONFIG_FILE} -v`.
+{origin_line}# To list all settings with their values and descriptions, run `tq config show --config {CONFIG_FILE} -v`.
 
 [node]
 id = {_quote(machine.id)}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 from typing import Any, Final
 
 from tq.config import Config, LoadedConfig, as_tree, load, parse_address
 from tq.errors import ConfigError
+from tq.util import user_files
 
 REPLACED_SECTIONS: Final = ("node", "cluster", "tls", "auth")
 """The sections that are generated from scratch."""
@@ -39,6 +41,11 @@ def load_single_node(file: Path) -> LoadedConfig:
             "clients API keys and set auth.required = true first"
         )
     return loaded
+
+
+def hash_file(file: Path) -> str:
+    """Return a file's hash as ``sha256sum`` prints it. Raises ``OSError``."""
+    return hashlib.sha256(user_files.read(file)).hexdigest()
 
 
 def read_admin_key(config: Config) -> bytes:
