@@ -20,7 +20,9 @@ from tq.broker.leader.disk_watch import FREE_SPACE_ADVICE
 from tq.broker.replica import damage_marker
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
-from tq.config import Config
+from tq.config import Config, load
+from tq.broker.leader.scaled_disk_watch import WATERMARK_VARIABLE, compute_needs
+from tq.system.queue_directory import USERS_LOCK, QueueDirectory
 from tq.errors import ConfigError, DataDamaged, TqError
 from tq.raft.log.damage_messages import REPAIR_ADVICE, describe_wrong_owner
 from tq.raft.log.inspection import InspectedLog, inspect_log
@@ -162,15 +164,28 @@ def _check_file_system(disk: RealDisk) -> Finding:
 
 
 def _check_free_space(disk: RealDisk, config: Config) -> Finding:
-    free, free_bytes_min = disk.free_bytes(), config.limits.disk_free_min_bytes
+    free = disk.free_bytes()
     text = f"{free / limits.MIB:,.0f} MiB free"
+    try:
+        free_bytes_min, source = _find_watermark(disk, config)
+    except (TqError, OSError) as error:
+        return Finding("disk", f"{text}. The space that the queue needs is unknown: {error}", is_note=True)
     if free >= free_bytes_min:
         return Finding("disk", text)
-    text += (
-        f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB "
-        f"(limits.disk_free_min_bytes). {FREE_SPACE_ADVICE}"
-    )
+    text += f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB ({source}). {FREE_SPACE_ADVICE}"
     return Finding("disk", text, is_problem=True)
+
+
+def _find_watermark(disk: RealDisk, config: Config) -> tuple[int, str]:
+    """Return the free space that submissions need, and the origin of that value."""
+    is_configured = config.cluster.peers or config.limits.disk_free_min_bytes != limits.DISK_FREE_BYTES_MIN_DEFAULT
+    if is_configured or not disk.exists(USERS_LOCK):
+        return config.limits.disk_free_min_bytes, "limits.disk_free_min_bytes"
+    settings = QueueDirectory(disk.root).read_record().settings
+    if WATERMARK_VARIABLE in settings:
+        return load(None, settings).config.limits.disk_free_min_bytes, WATERMARK_VARIABLE
+    with open_reader(disk, STORE_DIRECTORY) as reader:
+        return compute_needs(*reader.measure()).submit_bytes - disk.reserved_bytes, "for an embedded queue of this size"
 
 
 def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding:

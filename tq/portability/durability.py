@@ -55,10 +55,11 @@ def sync_directory(path: str) -> None:
 
 
 def allocate(descriptor: int, count: int) -> None:
-    """Extend an empty file to ``count`` bytes that occupy disk space. Raises OSError, possibly after extending it."""
+    """Extend a file to ``count`` bytes that occupy disk space. Raises OSError, possibly after extending it."""
+    end = os.lseek(descriptor, 0, os.SEEK_END)
+    count -= end
     if sys.platform == "linux":
-        os.posix_fallocate(descriptor, 0, count)
+        os.posix_fallocate(descriptor, end, count)
     else:
-        os.lseek(descriptor, 0, os.SEEK_SET)
         while count > 0:
             count -= os.write(descriptor, bytes(min(count, ZEROS_CHUNK_BYTES)))

@@ -24,7 +24,7 @@ from tq.system import File
 _SIGNATURE: Final = struct.Struct("=II").pack(0xBEEFC0DE, 1)  # The magic number and the data version.
 _FREE_TREE_AT: Final = 24  # Within a header.
 _MAIN_TREE_AT: Final = 72
-_TREE: Final = struct.Struct("=4xH26xQQ")  # flags, row count, root page
+_TREE: Final = struct.Struct("=4xH2x5Q")  # The fields of `Tree`.
 _PAGE: Final = struct.Struct("=Q2xHH2x")  # page number, flags, end of the node offsets
 _NODE: Final = struct.Struct(
     "=IHH"
@@ -45,6 +45,9 @@ class CorruptPage(Exception):
 
 class Tree(NamedTuple):
     flags: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
     row_count: int
     root: int
 
@@ -76,6 +79,14 @@ class Pages:
         self._header = header
         self._page_bytes = header.page_bytes
         self._page_count = min(header.last_page + 1, file.size() // header.page_bytes)
+
+    @property
+    def file_bytes(self) -> int:
+        return (self._header.last_page + 1) * self._header.page_bytes
+
+    def measure(self, tree: Tree) -> int:
+        """Return the size of a tree's pages in bytes."""
+        return (tree.branch_pages + tree.leaf_pages + tree.overflow_pages) * self._header.page_bytes
 
     def list_tables(self) -> dict[bytes, Tree]:
         """Return the readable tables by name."""

@@ -5,6 +5,7 @@ The reader takes no lock and changes no file. It selects the commit from which a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import chain, islice, pairwise
@@ -57,6 +58,11 @@ class StoreReader:
             raise lmdb_file.build_corruption_error(path, str(lost[0]))
         lmdb_file.check_format(self.meta.get(STORE_FORMAT_KEY), path)
         self.applied_index = unpack_index(self.meta.get(APPLIED_INDEX))
+
+    def measure(self) -> tuple[int, int, Counter[str]]:
+        """Return ``file_bytes``, ``used_bytes`` and ``rows``, as in ``StoreStatistics``."""
+        rows = Counter({name.decode(errors="replace"): tree.row_count for name, tree in self._trees.items()})
+        return self._pages.file_bytes, sum(map(self._pages.measure, self._trees.values())), rows
 
     def read_rows(self) -> Iterator[tuple[Table, list[Pair]]]:
         """Yield the intact rows in batches and in key order, without their checksums. Raises OSError."""

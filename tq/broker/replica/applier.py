@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 import attrs
@@ -77,6 +78,7 @@ class Applier:
         self._read_log = read_log
         self._background = background
         self.is_syncing = False
+        self.around_commit: Callable[[], AbstractContextManager[None]] = nullcontext  # This can provide disk space.
         self._on_applied = on_applied
         self._failure: EntryFailed | None = None
         self._conversion_tried_at: int | None = None  # The committed index at the last attempt to add checksums.
@@ -126,11 +128,12 @@ class Applier:
         self.poll_checkpoint()
         if self.is_syncing or self.applied_index == self.store.committed_index:
             return False
-        try:
-            sync = self.store.begin_checkpoint(self.applied_index)
-        except StoreFull:  # The commit itself needs free pages.
-            self._grow_and_replay()
-            sync = self.store.begin_checkpoint(self.applied_index)
+        with self.around_commit():
+            try:
+                sync = self.store.begin_checkpoint(self.applied_index)
+            except StoreFull:  # The commit itself needs free pages.
+                self._grow_and_replay()
+                sync = self.store.begin_checkpoint(self.applied_index)
         assert sync is not None
         self.is_syncing = True
         self._background.start(sync)

@@ -53,14 +53,14 @@ class BackupManager:
         self._random = context.random
         self._nodes = context.router.address_book.nodes
         self._applied_index = applied_index
-        self._streams = StoreStreams(context)
+        self.streams = StoreStreams(context)
         self._log = context.log
         self._backups: dict[bytes, Backup] = {}
 
     @property
     def is_busy(self) -> bool:
         """Whether any backup is being created or downloaded."""
-        return bool(self._backups) or self._streams.is_busy
+        return bool(self._backups) or self.streams.is_busy
 
     @property
     def awaits_commit(self) -> bool:
@@ -93,7 +93,7 @@ class BackupManager:
 
     def tick(self) -> None:
         """Advance every backup."""
-        self._streams.tick()
+        self.streams.tick()
         for backup in list(self._backups.values()):
             if backup.pending_request is None and self._clock.monotonic_ms() >= backup.expires_ms:
                 self._discard(backup)
@@ -105,7 +105,7 @@ class BackupManager:
     def close(self) -> None:
         """Discard all backups at shutdown."""
         self._backups.clear()
-        self._streams.close()
+        self.streams.close()
 
     # ---- internals --------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class BackupManager:
                 self._fail(backup, type(backup.stream.failure), backup.stream.failure.message)
         elif self._store.committed_index >= backup.min_index:
             try:
-                backup.stream = self._streams.open(receivers=1, stall_ms=limits.BACKUP_KEEP_MS)
+                backup.stream = self.streams.open(receivers=1, stall_ms=limits.BACKUP_KEEP_MS)
             except Backpressure:
                 return  # The store has too many open copies. The next tick tries again.
             except DiskFull as error:

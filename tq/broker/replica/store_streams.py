@@ -13,6 +13,7 @@ space.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Final
@@ -246,7 +247,8 @@ class StoreStreams:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         # Submissions are rejected at the watermark, so a store that is merely full stays above this floor.
-        self._free_bytes_floor = max(context.config.limits.disk_free_min_bytes // 2, FREE_BYTES_FLOOR_MIN)
+        floor_bytes = max(context.config.limits.disk_free_min_bytes // 2, FREE_BYTES_FLOOR_MIN)
+        self.find_floor: Callable[[], int] = lambda: floor_bytes
         self._has_run_out_of_space = False
         self._cursors: dict[StoreStream, list[_Cursor]] = {}
 
@@ -267,7 +269,7 @@ class StoreStreams:
         """
         context = self._context
         # Every attempt can enlarge the file by one more checkpoint before it is stopped, so the attempts must end.
-        if self._has_run_out_of_space and context.disk.free_bytes() < self._free_bytes_floor // 2:
+        if self._has_run_out_of_space and context.disk.free_bytes() < self.find_floor() // 2:
             raise self._describe_full_disk()
         with ExitStack() as undo:
             cursors = []
@@ -304,12 +306,12 @@ class StoreStreams:
     def _endangers_disk(self, stream: StoreStream) -> bool:
         """Return whether the store's file has grown during the stream, and the free space is below the floor."""
         return (
-            self._context.disk.free_bytes() < self._free_bytes_floor
+            self._context.disk.free_bytes() < self.find_floor()
             and self._context.store.statistics().file_bytes > stream.file_bytes_at_start
         )
 
     def _describe_full_disk(self) -> DiskFull:
         return DiskFull(
-            f"less than {self._free_bytes_floor // limits.MIB} MiB of disk space is free, and the store's file grows "
+            f"less than {math.ceil(self.find_floor() / limits.MIB)} MiB of disk space is free, and the store's file grows "
             "during a copy. Enlarge the disk, or retry when there are fewer writes"
         )
