@@ -9,20 +9,19 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, nullcontext
-from typing import Final
+from contextlib import closing
+from typing import Any, Final
 
 import attrs
 
 from tq import limits
 from tq.broker.cluster_member import ELECTION_MS
 from tq.broker.leader.disk_watch import FREE_SPACE_ADVICE
+from tq.broker.leader.scaled_disk_watch import WATERMARK_VARIABLE, compute_needs
 from tq.broker.replica import damage_marker
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
 from tq.config import Config, load
-from tq.broker.leader.scaled_disk_watch import WATERMARK_VARIABLE, compute_needs
-from tq.system.queue_directory import USERS_LOCK, QueueDirectory
 from tq.errors import ConfigError, DataDamaged, TqError
 from tq.raft.log.damage_messages import REPAIR_ADVICE, describe_wrong_owner
 from tq.raft.log.inspection import InspectedLog, inspect_log
@@ -38,6 +37,7 @@ from tq.store.lmdb_reader import StoreReader, open_reader
 from tq.store.lmdb_store import LmdbStore, recover_file
 from tq.store.store import STORE_DIRECTORY
 from tq.system import LOCK_NAME, Clock, RealDisk
+from tq.system.queue_directory import USERS_LOCK, QueueDirectory
 
 SYNC_SAMPLES: Final = 100
 SYNC_FILE: Final = "checkup.tmp"
@@ -67,11 +67,11 @@ def check_node(
     clock: Clock,
     *,
     is_deep: bool,
-    as_owner: Callable[[str], AbstractContextManager[None]] | None = None,
+    run_as_owner: Callable[[str, Callable[[], Any]], Any] = lambda _directory, work: work(),
 ) -> Iterator[Finding]:
     """Yield the findings, with the slow checks last. ``is_deep`` also checks every page and row of the store.
 
-    Opening the store can create its lock file, so that happens inside ``as_owner(data directory)``.
+    The checks of the data directory parse and create files there, so ``run_as_owner`` calls them.
     """
     yield _check_open_file_limit(config)
     yield from _check_certificates(config, clock)
@@ -79,18 +79,26 @@ def check_node(
     if not os.path.isdir(directory):
         yield Finding("disk", f"{directory} does not exist yet. The broker creates it on its first start")
         return
+    checks = _check_directory(config, clock, is_deep=is_deep)
+    for fields in run_as_owner(directory, lambda: [attrs.astuple(finding) for finding in checks]):
+        yield Finding(*fields)
+
+
+def _check_directory(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
     # Accept a network file system here, so that `_check_file_system` can report it.
-    disk = RealDisk(directory, may_be_remote=True)
+    disk = RealDisk(config.node.data_dir, may_be_remote=True)
     yield from _check_small_files(disk, config)
     yield _check_file_system(disk)
     yield _check_free_space(disk, config)
     yield _check_sync_latency(disk, config, clock)
     # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
-    is_stopped = _try_lock(disk)
     try:
-        with nullcontext() if as_owner is None else as_owner(directory):
-            findings = _check_data(disk, clock, is_stopped=is_stopped, is_deep=is_deep)
-        yield from findings
+        is_stopped = _try_lock(disk)
+    except PermissionError as error:
+        yield Finding("data", f"cannot open {error.filename}: {error.strerror}. Check its owner", is_problem=True)
+        return
+    try:
+        yield from _check_data(disk, clock, is_stopped=is_stopped, is_deep=is_deep)
     finally:
         disk.unlock()
 

@@ -21,3 +21,12 @@ def require_unix(feature: str) -> None:
             f"{feature} does not run on Windows, because brokers and workers need Linux or macOS. Run it in WSL 2 "
             "(`wsl --install`) or in a container. Programs on Windows can still submit tasks and read their results"
         )
+
+
+def require_64_bits(feature: str) -> None:
+    """Raise UnsupportedPlatform in a 32-bit process. Call this before ``feature`` writes a broker's files."""
+    if sys.maxsize < 1 << 32:
+        raise UnsupportedPlatform(
+            f"{feature} does not run on a 32-bit Python, because the broker's store has a 64-bit layout. Use a 64-bit "
+            "system and Python, or run the broker on another machine. Clients and workers here can connect to it"
+        )

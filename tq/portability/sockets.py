@@ -145,11 +145,19 @@ def is_peer_same_user(get_socket_option: Callable[[int, int, int], bytes]) -> bo
     ``get_socket_option`` is the connection's ``getsockopt`` method.
     """
     if sys.platform == "linux":
-        credentials = struct.Struct("3i")  # struct ucred: pid, uid, gid
-        _pid, uid, _gid = credentials.unpack(get_socket_option(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size))
-        return bool(uid == os.getuid())
+        return read_peer_user(get_socket_option) == os.getuid()
     else:
         return True  # Other users cannot enter the socket's directory.
+
+
+def read_peer_user(get_socket_option: Callable[[int, int, int], bytes]) -> int | None:
+    """Return the user ID at the other end of a Unix socket, or None unless this is Linux."""
+    if sys.platform == "linux":
+        credentials = struct.Struct("iII")  # struct ucred: pid, uid, gid
+        _pid, uid, _gid = credentials.unpack(get_socket_option(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size))
+        return int(uid)
+    else:
+        return None
 
 
 def shorten_socket_path(path: str, cleanup: ExitStack) -> str:

@@ -84,8 +84,8 @@ MUTANTS = (
         (
             (
                 "tq/broker/replica/applier.py",
-                "        try:\n            sync = self.store.begin_checkpoint(self.applied_index)\n",
-                "        try:\n            sync = self.store.begin_checkpoint(self.applied_index + 1)\n",
+                "            try:\n                sync = self.store.begin_checkpoint(self.applied_index)\n",
+                "            try:\n                sync = self.store.begin_checkpoint(self.applied_index + 1)\n",
             ),
         ),
     ),

@@ -86,7 +86,7 @@ class ScaledDiskWatch(DiskWatch):
         self._covered_cost = 0  # How much more can be accepted before measuring again.
         super().__init__(context.disk, context.clock, 0, usage)
 
-    def guard(self, propose: Propose, followers: Collection[str], reachable: Collection[str]) -> Propose:  # noqa: ARG002 - a single node has no followers
+    def guard(self, propose: Propose, followers: Collection[str], reachable: Collection[str]) -> Propose:
         return self._guard(propose, _adds_data)
 
     def guard_own(self, propose: Propose) -> Propose:

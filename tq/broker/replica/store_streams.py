@@ -312,6 +312,6 @@ class StoreStreams:
 
     def _describe_full_disk(self) -> DiskFull:
         return DiskFull(
-            f"less than {math.ceil(self.find_floor() / limits.MIB)} MiB of disk space is free, and the store's file grows "
-            "during a copy. Enlarge the disk, or retry when there are fewer writes"
+            f"less than {math.ceil(self.find_floor() / limits.MIB)} MiB of disk space is free, and the store's file "
+            "grows during a copy. Enlarge the disk, or retry when there are fewer writes"
         )

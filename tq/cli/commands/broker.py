@@ -66,6 +66,7 @@ def run(
     Example: tq broker --config n1.toml
     """
     portability.require_unix("`tq broker`")
+    portability.require_64_bits("`tq broker`")
     with permanent_imports():
         from tq.config import describe_ignored_variables, load
         from tq.errors import ConfigError

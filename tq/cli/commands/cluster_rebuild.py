@@ -53,6 +53,7 @@ def rebuild(
     Example: tq cluster rebuild --config n2.toml
     """
     portability.require_unix("`tq cluster rebuild`")
+    portability.require_64_bits("`tq cluster rebuild`")
     from tq.broker.offline import rebuild as offline_rebuild
     from tq.config import load
 

@@ -131,6 +131,7 @@ def run(
     Example: tq dev --kill leader
     """
     portability.require_unix("`tq dev`")
+    portability.require_64_bits("`tq dev`")
     from tq.config import expand_home
     from tq.devserver.run import DevOptions, Hooks, control_node, main
     from tq.errors import ConfigError

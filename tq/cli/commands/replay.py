@@ -102,6 +102,8 @@ def replay(
     call_timeout_s = times.parse_duration("--call-timeout", call_timeout) or 0.0
     if ids and (queue or type):
         raise typer.BadParameter("give either task IDs, or --queue and --type", param_hint="ID")
+    from tq.client.base import brokers_default
+    from tq.net.embedded.foreign_queue import forbid_on_foreign_queue
     from tq.worker.lifecycle.import_errors import load_or_explain
 
     with redirect_stdout(sys.stderr):  # The app is imported first, because it may set TQ_BROKERS.
@@ -109,6 +111,7 @@ def replay(
     if common.brokers is None and is_embedded(address := getattr(loaded.app, "brokers", None)):
         common = attrs.evolve(common, brokers=address)
     with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
+        forbid_on_foreign_queue(common.brokers or brokers_default())
         task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
         histories = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
         reports = _replay_all(loaded, client, histories, call_timeout_s)

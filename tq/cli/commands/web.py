@@ -174,6 +174,7 @@ def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str |
     """Start an embedded queue's broker, and return the path of its admin key. Return None for other addresses."""
     from tq.client.base import brokers_default
     from tq.net.embedded.directory import check_queue
+    from tq.net.embedded.foreign_queue import forbid_on_foreign_queue
     from tq.net.embedded.shared_broker import block_on, get_broker
     from tq.protocol.addresses import is_embedded, parse
     from tq.system.queue_directory import ADMIN_KEY
@@ -185,6 +186,7 @@ def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str |
             "--api-key-file would open this embedded queue to every user of the machine. Omit it, and sign in instead"
         )
     check_queue(address)
+    forbid_on_foreign_queue(address, "serve its web UI")
     broker = get_broker(address)
     block_on(broker.wait_until_ready())
     return broker.directory.path(ADMIN_KEY)

@@ -26,10 +26,10 @@ EmbeddedQueue = Annotated[
 
 
 class Node(NamedTuple):
-    """A node's configuration. ``is_embedded`` is true if an embedded queue's address has selected it."""
+    """A node's configuration, and the embedded queue's address if that has selected the node."""
 
     config: Config
-    is_embedded: bool = False
+    address: str | None = None
 
 
 def choose_node(config: Path | None, address: str | None, environ: Mapping[str, str]) -> Node:
@@ -52,7 +52,7 @@ def choose_node(config: Path | None, address: str | None, environ: Mapping[str, 
         )
     # An embedded broker ignores the other variables, such as TQ_NODE__ID.
     settings = BrokerRecord().merge_settings(environ)
-    return Node(load(None, settings, {"node.data_dir": directory_of(address).root}).config, is_embedded=True)
+    return Node(load(None, settings, {"node.data_dir": directory_of(address).root}).config, address)
 
 
 @contextmanager

@@ -1,27 +1,99 @@
-"""Lets root write files as the broker's user."""
+"""Lets root work on a data directory as the broker's user.
+
+Writing as root and changing the owner afterwards would be unsafe. A crash in between would leave files that the broker
+cannot read, and a symbolic link in the directory could make root give away the link's target.
+"""
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import IO, Any, Final, NoReturn
+
+import typer
+
+from tq import errors, portability
+from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, fail
+
+REPORT_BYTES_MAX: Final = 1 << 20
+
+
+def run_as_owner(folder: str, work: Callable[[], Any]) -> Any:
+    """Call ``work`` and return its result, which must be JSON data. Open any input that needs root first.
+
+    If this process is root and ``folder`` belongs to another user, ``work`` runs in a child process that has
+    permanently become that user. Files that exploit a bug in LMDB then gain nothing.
+    """
+    if (owner := _find_other_owner(folder)) is None:
+        return work()
+    reading, writing = os.pipe()
+    if (child := os.fork()) == 0:
+        os.close(reading)
+        _run_child(owner, work, os.fdopen(writing, "w"))
+    os.close(writing)
+    try:
+        with os.fdopen(reading) as pipe:
+            text = pipe.read(REPORT_BYTES_MAX)
+    finally:
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if code < 0:
+        fail(f"the process that worked on {folder} as its owner was ended by signal {-code}")
+    if code or not text:
+        raise typer.Exit(code)
+    report = json.loads(text)
+    if "error" in report:
+        raise errors.from_wire(report["error"])
+    return report["result"]
 
 
 @contextmanager
 def as_owner(folder: str) -> Iterator[None]:
-    """If running as root, switch to the user and group that own ``folder`` for the duration of the block.
-
-    Writing as root and changing the owner afterwards would be unsafe. A crash in between would leave files that the
-    broker cannot read, and a symbolic link in the directory could make root give away the link's target.
-    """
-    if os.geteuid() != 0 or not os.path.isdir(folder):
+    """If running as root, act as the owner of ``folder`` during the block, which must not open the store."""
+    if (owner := _find_other_owner(folder)) is None:
         yield
         return
-    stat, group = os.stat(folder), os.getegid()
-    os.setegid(stat.st_gid)
-    os.seteuid(stat.st_uid)
+    group = os.getegid()
+    os.setegid(owner.st_gid)
+    os.seteuid(owner.st_uid)
     try:
         yield
     finally:
         os.seteuid(0)
         os.setegid(group)
+
+
+def _find_other_owner(folder: str) -> os.stat_result | None:
+    from tq.system.queue_directory import IDENTITY, USERS_LOCK
+
+    if os.geteuid() == 0:
+        for name in (".", IDENTITY, USERS_LOCK):  # A volume can belong to root although the broker's files do not.
+            with suppress(OSError):  # The command itself creates or reports a missing directory.
+                if (status := os.lstat(os.path.join(folder, name))).st_uid:
+                    return status
+    return None
+
+
+def _run_child(owner: os.stat_result, work: Callable[[], Any], pipe: IO[str]) -> NoReturn:
+    code = EXIT_FAILED
+    try:
+        portability.become_user(owner.st_uid, owner.st_gid)
+        portability.kill_when_parent_dies()  # Changing the user would reset this.
+        try:
+            report = {"result": work()}
+        except errors.TqError as error:
+            report = {"error": errors.to_wire(error)}
+        with pipe:
+            json.dump(report, pipe, default=str)
+        code = 0
+    except typer.Exit as stop:
+        code = stop.exit_code
+    except KeyboardInterrupt:
+        code = EXIT_INTERRUPTED
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+        raise
+    finally:
+        os._exit(code)  # The child must never return into the command.

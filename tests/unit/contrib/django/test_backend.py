@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
@@ -255,3 +256,21 @@ def test_checks_do_not_open_an_embedded_queue(tmp_path, monkeypatch, is_in_setti
         monkeypatch.setenv("TQ_BROKERS", address)
     backend = TqBackend(tmp_path.name, {"OPTIONS": {"brokers": address} if is_in_settings else {}})
     assert list(backend.check()) == list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("stored", "path"),
+    [("this.Error", "tq.TaskFailed"), ("json.decoder.JSONDecodeError",) * 2, ("KeyError", "builtins.KeyError")],
+)
+def test_another_users_queue_causes_no_import(
+    broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, stored: str, path: str
+) -> None:
+    monkeypatch.setattr("tq.contrib.django.backend.find_foreign_queue", lambda _address: object())
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        add.get_result(broker.client.submit("this.task", b"").id)
+    result = add.enqueue(1)
+    with broker.client.register_worker([add.module_path]) as session:
+        (grant,) = session.claim(1)
+        session.fail(grant, type(stored, (Exception,), {})())
+    assert [error.exception_class_path for error in add.get_result(result.id).errors] == [path]
+    assert "this" not in sys.modules

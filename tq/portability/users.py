@@ -1,0 +1,99 @@
+"""User accounts, and paths that other users can change."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from typing import Final, NamedTuple
+
+if sys.platform != "win32":
+    import pwd
+
+LINKS_MAX: Final = 40  # The same limit as in Linux.
+NO_GROUP: Final = 65_534
+
+
+class PinnedFile(NamedTuple):
+    """A reference to a file, directory or link that is not opened for reading or writing. It needs Linux."""
+
+    path: str
+    descriptor: int
+    status: os.stat_result
+
+    @property
+    def pinned_path(self) -> str:
+        """A path that leads to this file even if another one has taken its name."""
+        return f"/proc/self/fd/{self.descriptor}"
+
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.status.st_mode)
+
+    @property
+    def is_socket(self) -> bool:
+        return stat.S_ISSOCK(self.status.st_mode)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether this is a directory whose entries a user other than its owner and root's group can replace."""
+        mode = self.status.st_mode
+        if not stat.S_ISDIR(mode) or mode & stat.S_ISVTX:
+            return False
+        return bool(mode & stat.S_IWOTH or (mode & stat.S_IWGRP and (self.status.st_gid or self._has_acl())))
+
+    def _has_acl(self) -> bool:
+        if sys.platform == "linux":
+            with suppress(OSError):  # The file has no access control list, or its file system supports none.
+                return bool(os.getxattr(self.pinned_path, "system.posix_acl_access"))
+        return False
+
+
+def pin_file(directory: PinnedFile | None, name: str, opened: ExitStack) -> PinnedFile:
+    """Pin a directory's entry until ``opened`` closes, without following a link. Raises OSError."""
+    if sys.platform == "linux":
+        parent, parent_descriptor = ("", None) if directory is None else (directory.path, directory.descriptor)
+        descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent_descriptor)
+        opened.callback(os.close, descriptor)
+        return PinnedFile(os.path.normpath(os.path.join(parent, name)), descriptor, os.fstat(descriptor))
+    else:
+        raise OSError(errno.ENOTSUP, "pinning a file needs Linux")
+
+
+def walk_path(path: str, opened: ExitStack) -> Iterator[PinnedFile]:
+    """Yield each directory and link that resolving an absolute path passes, and its target last. Raises OSError."""
+    directory, names, link_count = None, _split_path(path), 0
+    while names:
+        part = pin_file(directory, names.pop(0), opened)
+        yield part
+        if not part.is_link:
+            directory = part
+        elif (link_count := link_count + 1) > LINKS_MAX:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
+        else:
+            names[:0] = _split_path(os.readlink("", dir_fd=part.descriptor))
+
+
+def find_user_name(user: int) -> str | None:
+    """Return the account name for a user ID, or None if it has no account."""
+    if sys.platform != "win32":
+        with suppress(KeyError):
+            return pwd.getpwuid(user).pw_name
+    return None
+
+
+def become_user(user: int, group: int) -> None:
+    """Permanently replace root's IDs and groups. Root's own group, which `chown USER` leaves, is not accepted."""
+    if sys.platform != "win32":
+        name = find_user_name(user)
+        own_group = NO_GROUP if name is None else pwd.getpwuid(user).pw_gid
+        os.setgroups([] if name is None else os.getgrouplist(name, own_group))
+        os.setgid(group or own_group)
+        os.setuid(user)
+
+
+def _split_path(path: str) -> list[str]:
+    return ["/"] * path.startswith("/") + [name for name in path.split("/") if name]
