@@ -5,11 +5,14 @@ The application may configure structlog for its own lines. The worker's lines ke
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 LOGGER_NAME = "tq.worker"
+FAILED_EVENT = "attempt failed"
+
+_summaries: list[Callable[[str, str], bool]] = []
 
 
 class _State:
@@ -33,6 +36,21 @@ def pinned_logger(log: Any = None) -> Iterator[None]:
         yield
     finally:
         _State.log = previous
+
+
+@contextmanager
+def summarizing_retries(covers: Callable[[str, str], bool]) -> Iterator[None]:
+    """Make an embedded worker log a retried failure at debug level if ``covers(task ID, error type)`` is true."""
+    _summaries.append(covers)
+    try:
+        yield
+    finally:
+        _summaries.remove(covers)
+
+
+def is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
+    is_retried = event == FAILED_EVENT and fields.get("state") != "dead"
+    return is_retried and any(covers(fields["id"], fields["error"].partition(":")[0]) for covers in _summaries.copy())
 
 
 def _get_structlog_logger() -> Any:

@@ -12,7 +12,7 @@ import shutil
 import sys
 from itertools import chain
 
-from tests.tools.peers import calls, clusters, startup, tasks
+from tests.tools.peers import calls, clusters, many_inputs, startup, tasks
 from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
 from tests.tools.peers.coroutines import measure as coroutines
 from tests.tools.peers.embedded import measure as embedded
@@ -31,6 +31,7 @@ PARTS = {
     "workflows": (workflows.table, "peers with workflows", ("redis-server",)),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "embedded": (embedded.table, "embedded peers", ()),
+    "map": (many_inputs.table, "map", ()),
     "calls": (calls.table, "calls", ()),
     "startup": (startup.table, "startup", ()),
 }

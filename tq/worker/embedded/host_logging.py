@@ -15,7 +15,7 @@ from tq.util.interrupt_safe import new_lock
 from tq.util.redact import mask_secrets
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.log import capture_line
-from tq.worker.logger import LOGGER_NAME
+from tq.worker.logger import LOGGER_NAME, is_summarized
 
 _latest: Final = threading.local()  # Its `record` keeps a line that several handlers write from being captured twice.
 _attaching: Final = new_lock()
@@ -26,6 +26,7 @@ class HostLogger:
 
     def _write(self, level: int, event: str, /, *, exc_info: Any = None, exception: str = "", **fields: Any) -> None:
         logger = logging.getLogger(LOGGER_NAME)
+        level = logging.DEBUG if is_summarized(event, fields) else level
         if logger.isEnabledFor(level):
             details = "".join(f" {name}={safe_repr(value)}" for name, value in fields.items())
             below = f"\n{exception.rstrip()}" if exception else ""

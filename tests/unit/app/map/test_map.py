@@ -1,0 +1,249 @@
+"""``map`` with real results files, on the test brokers."""
+
+import asyncio
+import itertools
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import trio
+
+from tq import App, Conflict, Fatal, InvalidRequest, InvalidState, RemoteError, TaskFailed, sleep, step
+from tq.app.map import results_file
+from tq.app.map.backlog import Backlog
+from tq.app.map.results_file import ResultsFile
+from tq.testing import cluster, inline, memory_broker
+
+app, paid = App(edition=2027), []
+TEXTS = [f"text {number}" for number in range(60)]
+
+
+def pay(text: str, suffix: str = "") -> str:
+    paid.append(text)
+    if text.startswith("bad"):
+        raise Fatal(text)
+    return text + suffix
+
+
+ask = app.task(name="ask")(pay)
+limited = app.task(name="limited", limits=[app.limit("model", rate="5/s")])(pay)
+
+
+@app.task
+async def slow(text: str) -> str:
+    pay(text)
+    await asyncio.sleep(1)
+    return text
+
+
+@app.batch_task(size=10, wait=1)
+def batched(texts: list[str]) -> list[str]:
+    return list(map(pay, texts))
+
+
+@app.durable_task
+def agent(text: str) -> str:
+    answer = step(pay)(text)
+    sleep(3_600)
+    return answer
+
+
+@app.task
+def nested() -> None:
+    with pytest.raises(InvalidState):
+        ask.map(["a"], store=None)
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path, monkeypatch):
+    paid.clear()
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def broker():
+    with memory_broker() as broker:
+        broker.run(app)
+        yield broker
+
+
+def query(statement, path="a.db"):
+    with closing(sqlite3.connect(path)) as db, db:
+        return db.execute(statement).fetchall()
+
+
+def test_results_are_matched_by_their_arguments(broker):
+    store = Path("new/directory/a.db")
+    assert ask.map([], store=store) == []
+    assert ask.map(["a", "b"], ["1", "2"], store=store) == ["a1", "b2"]
+    assert ask.map(iter("ca"), itertools.repeat("1"), store=store) == ["c1", "a1"]
+    assert ask.options(timeout=5).map(["b", "b"], kwargs={"suffix": "2"}, store=store) == ["b2", "b2"]
+    assert (sorted(paid), os.listdir(store.parent)) == (["a", "b", "b", "c"], ["a.db"])
+
+
+@pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())], ids=["trio", "asyncio"])
+def test_amap(broker, run):
+    assert run(lambda: ask.amap(["a", "b"], store="a.db")) == ["a", "b"]
+
+
+def test_inline_broker():
+    with inline(app):
+        assert ask.map(TEXTS, store=None) == TEXTS
+
+
+@pytest.mark.parametrize("progress", [True, False])
+def test_first_line_has_the_file_and_the_reused_count(broker, capsys, progress):
+    for texts, count in ((["a", "b", "c"], "0"), ([*TEXTS, "c", "a"], "2"), (["d"], "0"), (iter("ae"), "1")):
+        ask.map(texts, store="a.db", progress=progress)
+        lines = capsys.readouterr().err.splitlines()
+        assert {count, "a.db"} <= set(lines[0].split())
+        assert (len(lines) > 1) == progress
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", [ask, slow, limited, batched, agent], ids=lambda task: task.definition.name)
+@pytest.mark.parametrize("place", [(ResultsFile, "add"), (ResultsFile, "finish"), (Backlog, "wait")], ids=str)
+def test_interrupt_stops_the_spending_and_repeats_nothing(broker, task, place, monkeypatch):
+    method, calls = getattr(*place), itertools.count(1)
+
+    def interrupt(*args):
+        result = method(*args)
+        if next(calls) == 2:
+            raise KeyboardInterrupt
+        return result
+
+    monkeypatch.setattr(*place, interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        task.map(TEXTS, store="a.db")
+    count = len(paid)
+    broker.advance(30)
+    assert len(paid) == count
+    assert (task.map(TEXTS, store="a.db"), sorted(paid)) == (TEXTS, sorted(TEXTS))
+
+
+@pytest.mark.slow
+def test_failover_repeats_nothing():
+    def texts():
+        yield from TEXTS[:40]
+        nodes.kill(nodes.elect())
+        yield from TEXTS[40:]
+
+    with cluster(3) as nodes:
+        nodes.run(app)
+        assert (slow.map(texts(), store="a.db"), sorted(paid)) == (TEXTS, sorted(TEXTS))
+
+
+def test_full_queue_only_slows_the_map(broker):
+    broker.client.set_queue("default", max_length=10)
+    assert ask.map(TEXTS, store=None) == TEXTS
+
+
+def test_failures_are_reported_at_the_end_and_tried_again(broker):
+    with pytest.raises(TaskFailed) as caught:
+        ask.map(["bad", 7, "a"], store="a.db")
+    assert (caught.value.detail["failed"], caught.value.remote.message) == ([0, 1], "bad")
+    results = ask.map(["bad", 7, "a"], store="a.db", failed="keep")
+    assert (list(map(type, results)), sorted(paid)) == ([RemoteError, RemoteError, str], ["a", "bad", "bad"])
+
+
+@pytest.mark.parametrize(("is_known", "reaches_the_end"), [(False, False), (True, True)])
+def test_only_new_failures_in_a_row_stop_the_map(is_known, reaches_the_end):
+    bad = [f"bad {number}" for number in range(150)]
+    with memory_broker() as old:
+        old.run(app)
+        ask.map(bad if is_known else [], store="a.db", failed="keep")
+    with memory_broker() as new:
+        new.run(app)
+        with pytest.raises(TaskFailed):
+            ask.map([*bad, "last"], store="a.db")
+    assert ("last" in paid) == reaches_the_end
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: ask.map("text", store=None),
+        lambda: ask.map(["a"], ["1", "2"], store=None),
+        lambda: ask.map(["a"], store=True),
+        lambda: ask.map(["a"], store=":memory:"),
+        lambda: ask.map(["a"], store="."),
+        lambda: ask.map(["a"], store=None, failed="skip"),
+        lambda: ask.map(["a"], store=None, kwargs=["suffix"]),
+        lambda: ask.options(unique="a").map(["a"], store=None),
+    ],
+)
+def test_invalid_call_runs_nothing(broker, call):
+    with pytest.raises(InvalidRequest):
+        call()
+    assert (paid, os.listdir()) == ([], [])
+
+
+def test_task_cannot_map(broker):
+    assert nested.submit().result() is None
+
+
+UNUSABLE = {
+    "text": lambda path: path.write_text("my notes " * 100),
+    "one byte": lambda path: path.write_text("\n"),
+    "foreign": lambda _path: query("PRAGMA application_id = 0"),
+    "newer": lambda _path: query("PRAGMA user_version = 2"),
+    "truncated": lambda path: os.truncate(path, 6_000),
+    "zeroed page": lambda path: path.write_bytes(path.read_bytes()[:8_192] + bytes(4_096) + path.read_bytes()[12_288:]),
+    "read-only": lambda path: path.chmod(0o444),
+}
+
+
+@pytest.mark.parametrize("case", UNUSABLE)
+def test_unusable_file_stays_unchanged(broker, case):
+    ask.map(["a"], store="a.db")
+    UNUSABLE[case](path := Path("a.db"))
+    before = path.read_bytes()
+    with pytest.raises(InvalidRequest, match=r"a\.db"):
+        ask.map(["a", "b"], store="a.db")
+    assert (path.read_bytes(), os.listdir(), paid) == (before, ["a.db"], ["a"])
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "is_same"),
+    [("ask", "grade", False), ("one.ask", "two.ask", False), ("ask", "tasks.ask", True), ("tasks.ask", "ask", True)],
+)
+def test_file_belongs_to_one_task(broker, owner, name, is_same):
+    ask.map(["a"], store="a.db")
+    query(f"UPDATE owner SET name = '{owner}'")
+    other = App().task(name=name)(pay)
+    if is_same:
+        assert other.map(["a"], store="a.db") == ["a"]
+    else:
+        with pytest.raises(Conflict):
+            other.map(["a"], store="a.db")
+
+
+def test_file_of_format_1_is_reused_without_a_broker(dead_address):
+    with closing(sqlite3.connect("a.db")) as db:
+        db.executescript(Path(__file__).with_name("format_1.sql").read_text())
+    assert App(dead_address).task(name="ask")(pay).map(["a", "a"], store="a.db") == ["first", "second"]
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+def test_file_is_complete_although_it_is_open_or_the_map_warns(broker, is_reading, caplog, monkeypatch):
+    monkeypatch.setattr(results_file, "BUSY_S", 0)
+    ask.map(["a", "b"], store="a.db")
+    with closing(sqlite3.connect("a.db")) as reader:
+        cursor = reader.execute("SELECT result FROM results")
+        if not is_reading:
+            cursor.fetchall()
+        ask.map(["c"], store="a.db")
+        # Closing the file in this process would drop the reader's lock.
+        subprocess.run([sys.executable, "-Sc", "import shutil; shutil.copy('a.db', 'copy.db')"], check=True)
+    count = query("SELECT count(result) FROM results", "copy.db")
+    assert (count, "a.db-wal" in caplog.text) == ([(2 if is_reading else 3,)], is_reading)
+
+
+def test_deleted_row_runs_again(broker):
+    ask.map(["a", "b"], store="a.db")
+    query("DELETE FROM results WHERE json_extract(arguments, '$.text') = 'a'")
+    assert (ask.map(["a", "b"], store="a.db"), sorted(paid)) == (["a", "b"], ["a", "a", "b"])

@@ -1,0 +1,103 @@
+"""The tasks that a results file has in the queue. Their outcomes are stored in the file before they are reported."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from tq.app.effects import Effects, client_call
+from tq.app.handle import outcome_error
+from tq.app.interfaces import AppInterface
+from tq.app.map.results_file import ResultsFile, Row
+from tq.client.models import TaskInfo
+from tq.client.sync_client import Client
+from tq.errors import BrokerUnavailable, NotFound, RemoteError, TqError, WaitTimeout
+from tq.model.enums import FINAL_STATE_NAMES
+
+HOLD_S: Final = 3_600
+"""The delay of a task that is about to be cancelled, and its grace period if it has started nevertheless."""
+_QUEUED: Final = ("pending", "scheduled")
+
+
+class Outcome(NamedTuple):
+    row: Row
+    error: TqError | None = None
+
+    @classmethod
+    def of_error(cls, id: str, error: TqError) -> Outcome:
+        return cls(Row(id, error=str(to_remote(error))), error)
+
+
+class Backlog:
+    def __init__(self, app: AppInterface, file: ResultsFile) -> None:
+        self._app, self._file = app, file
+        self.states: dict[str, str | None] = {}  # By task ID, in the order of submission.
+
+    def select(self, state: str) -> list[str]:
+        return [id for id, each in self.states.items() if each == state]
+
+    def wait(self, seconds: float) -> Effects[None]:
+        """Wait until about half of the tasks have finished."""
+        ids = self.select("pending") or self.select("running") or [*self.states]
+        if self._app.has_client_override:  # A test broker then skips time, and reports a wait that cannot end.
+            yield client_call(self._app, Client.wait, ids[len(ids) // 2])
+        else:
+            with suppress(WaitTimeout, NotFound, BrokerUnavailable):  # The next request reports an outage.
+                yield client_call(self._app, Client.wait, ids[len(ids) // 2], seconds)
+
+    def collect(self) -> Effects[dict[str, Outcome]]:
+        """Update the states, and move the outcomes of the finished tasks to the file."""
+        yield from self._read_states()
+        infos = yield from self._get(id for id, state in self.states.items() if not state or state in FINAL_STATE_NAMES)
+        # An operator may have retried a task since its state was read.
+        outcomes = {id: _to_outcome(id, info) for id, info in infos.items() if info is None or info.ended}
+        void = {id for id, info in infos.items() if info is None or info.state == "cancelled"}
+        self._file.finish(outcome.row for id, outcome in outcomes.items() if id not in void)
+        self._file.forget(void)
+        for id in outcomes:
+            del self.states[id]
+        return outcomes
+
+    def load(self) -> Effects[None]:
+        """Take the tasks from the file, which is right wherever an interrupt or a crash has occurred."""
+        self.states = dict.fromkeys(self._file.list_unfinished())
+        if self.states:
+            # This write has no effect, but later reads reflect all writes before it, such as an interrupted submission.
+            yield client_call(self._app, Client.cancel_many, self._app.client.new_ids(1))
+            yield from self._read_states()
+
+    def cancel_queued(self) -> Effects[list[str]]:
+        """Cancel the tasks that have no work to lose, and return their IDs. A task with stored steps continues."""
+        infos = yield from self._get(id for id, state in self.states.items() if state in _QUEUED)
+        ids = [id for id, info in infos.items() if info is not None and info.durable_status is None]
+        if ids:
+            # A cancellation would interrupt a task that has just started, whereas postponing it fails harmlessly.
+            yield client_call(self._app, Client._try_postpone, ids, HOLD_S)
+            yield from self._read_states()
+            ids = [id for id in ids if self.states[id] in _QUEUED]
+            for change in (yield from client_call(self._app, Client.cancel_many, ids, grace=HOLD_S)):
+                if change.error is not None and not isinstance(change.error, NotFound):
+                    raise change.error
+        return ids
+
+    def _read_states(self) -> Effects[None]:
+        if ids := [*self.states]:
+            self.states = dict(zip(ids, (yield from client_call(self._app, Client.states, ids)), strict=True))
+
+    def _get(self, ids: Iterable[str]) -> Effects[dict[str, TaskInfo | None]]:
+        ids = list(ids)
+        return dict(zip(ids, (yield from client_call(self._app, Client._get_many, ids)) if ids else [], strict=True))
+
+
+def _to_outcome(id: str, info: TaskInfo | None) -> Outcome:
+    if info is not None and (error := outcome_error(info)) is not None:
+        return Outcome.of_error(id, error)
+    if info is None or info.result is None:
+        message = f"task {id} or its result was deleted before it was read. Check `result_ttl` and the retention."
+        return Outcome.of_error(id, NotFound(message))
+    return Outcome(Row(id, info.result, info.result_content_type))
+
+
+def to_remote(error: TqError) -> RemoteError:
+    return getattr(error, "remote", None) or RemoteError(f"tq.{type(error).__name__}", error.message, "")

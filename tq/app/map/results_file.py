@@ -1,0 +1,207 @@
+"""The SQLite file in which a map keeps its results. It is a stored format, and users may read its table ``results``.
+
+Invariants:
+
+- A row is committed with its task's ID before the task is submitted. The file therefore lists every task that may be in
+  the queue.
+- A row keeps its error until its input succeeds.
+- A file is opened for writing only after ``check`` has accepted it.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from errno import EDQUOT, ENOSPC
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from tq import portability
+from tq.app.serialization.codecs import JSON
+from tq.client.specs import TaskSpec
+from tq.errors import Conflict, DiskFull, InvalidRequest
+
+APPLICATION_ID: Final = int.from_bytes(b"tqmp")
+FORMAT: Final = 1
+BUSY_S: Final = 10.0
+_SCHEMA: Final = (
+    f"PRAGMA application_id = {APPLICATION_ID}",
+    f"PRAGMA user_version = {FORMAT}",
+    """CREATE TABLE results (
+        key BLOB NOT NULL, repetition INTEGER NOT NULL, task TEXT, arguments, result, content_type TEXT, error TEXT,
+        UNIQUE (key, repetition)
+    )""",
+    "CREATE INDEX unfinished ON results (task) WHERE result IS NULL",
+    "CREATE TABLE owner (name TEXT NOT NULL)",
+)
+
+
+class RowKey(NamedTuple):
+    key: bytes
+    repetition: int  # The number of earlier equal inputs, each of which has its own result.
+
+
+class Row(NamedTuple):
+    task: str | None = None
+    result: bytes | None = None
+    content_type: str | None = None
+    error: str | None = None
+
+
+class Repetitions:
+    """Numbers the equal inputs of one pass. A temporary database keeps its memory bounded."""
+
+    def __init__(self) -> None:
+        self._db = sqlite3.connect("")
+        self._db.execute("CREATE TABLE seen (key BLOB PRIMARY KEY, repetition INTEGER) WITHOUT ROWID")
+
+    def add(self, key: bytes) -> RowKey:
+        if self._db.execute("INSERT OR IGNORE INTO seen VALUES (?, 0)", [key]).rowcount:
+            return RowKey(key, 0)
+        self._db.execute("UPDATE seen SET repetition = repetition + 1 WHERE key = ?", [key])
+        return RowKey(key, _read_one(self._db, "SELECT repetition FROM seen WHERE key = ?", key))
+
+    def close(self) -> None:
+        self._db.close()
+
+
+class ResultsFile:
+    """The results of the task ``owner``. Call ``try_lock``, ``check`` and ``open``. The path None keeps nothing."""
+
+    def __init__(self, path: str | os.PathLike[str] | None, owner: str, cleanup: ExitStack) -> None:
+        self.name = "a temporary file" if path is None else os.fspath(path)
+        self._path = None if path is None else Path(os.path.realpath(os.path.expanduser(path)))
+        self._owner, self._cleanup = owner, cleanup
+
+    def try_lock(self) -> bool:
+        """Return False if another map is using the file."""
+        if self._path is None:
+            return True
+        # The lock has its own file, because closing a descriptor of the database would drop SQLite's locks.
+        lock = f"{self._path}-lock"
+        with self._explaining_errors():
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                self._cleanup.enter_context(portability.open_private_file(lock))
+            except BlockingIOError:
+                return False
+        self._cleanup.callback(_remove_lock, lock)
+        return True
+
+    def check(self) -> None:
+        """Raise unless the file is missing, empty, or an intact results file of this task."""
+        path = self._path
+        if path is None or not path.exists():
+            return
+        if not path.is_file():
+            raise self._reject("it is not a regular file")
+        if not os.access(path, os.W_OK) or not path.stat().st_mode & (stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH):
+            raise self._reject("it is read-only", "Make it writable, or pass a copy as `store`")
+        # `mode=ro` would create a missing write-ahead log, and `immutable` would ignore an existing one.
+        uri = f"{path.as_uri()}?{'mode=ro' if os.path.exists(f'{path}-wal') else 'immutable=1'}"
+        with self._explaining_errors(), closing(sqlite3.connect(uri, uri=True)) as db:
+            if not path.stat().st_size:
+                return
+            if _read_one(db, "PRAGMA application_id") != APPLICATION_ID:
+                raise self._reject("it is another program's file")
+            if (version := _read_one(db, "PRAGMA user_version")) != FORMAT:
+                raise self._reject(f"it has format {version}, and this release reads format {FORMAT}", "Upgrade tq")
+            if _read_one(db, "PRAGMA integrity_check(1)") != "ok":
+                raise self._reject("it is corrupt", "Restore it from a backup, or pass another `store`")
+            owner = _read_one(db, "SELECT name FROM owner") or ""
+        if self._owner not in (owner, owner.rpartition(".")[2]) and self._owner.rpartition(".")[2] != owner:
+            raise Conflict(
+                f"cannot keep the results of {self._owner}() in {self.name}: it has those of {owner}(). Pass another "
+                f'`store`. If you have renamed the task, declare it with `name="{owner}"`.'
+            )
+
+    def open(self) -> None:
+        with self._explaining_errors():
+            db = self._db = self._cleanup.enter_context(closing(sqlite3.connect(self._path or "", timeout=BUSY_S)))
+            if not _read_one(db, "PRAGMA user_version"):
+                with db:
+                    for statement in ("BEGIN", *_SCHEMA):
+                        db.execute(statement)
+                    db.execute("INSERT INTO owner VALUES (?)", [self._owner])
+            db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL")  # Readers block no write.
+
+    def try_checkpoint(self) -> bool:
+        """Copy the write-ahead log into the file. Return False if another connection's transaction prevents that."""
+        with self._explaining_errors():
+            return not _read_one(self._db, "PRAGMA wal_checkpoint(FULL)")
+
+    def has_results(self) -> bool:
+        return bool(_read_one(self._db, "SELECT 1 FROM results WHERE result IS NOT NULL LIMIT 1"))
+
+    def find(self, key: RowKey) -> Row:
+        query = "SELECT task, CAST(result AS BLOB), content_type, error FROM results WHERE key = ? AND repetition = ?"
+        return Row(*self._db.execute(query, key).fetchone() or ())
+
+    def list_unfinished(self) -> list[str]:
+        """Return the tasks without a result. That includes the dead ones, which an operator may have retried."""
+        query = "SELECT task FROM results WHERE result IS NULL AND task IS NOT NULL ORDER BY task"
+        return [id for (id,) in self._db.execute(query)]
+
+    def add(self, calls: Iterable[tuple[RowKey, TaskSpec]]) -> None:
+        self._write(
+            "INSERT INTO results (key, repetition, task, arguments) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (key, repetition) DO UPDATE SET task = excluded.task",
+            [(*key, spec.id, _to_column(spec.payload, spec.content_type)) for key, spec in calls],
+        )
+
+    def finish(self, rows: Iterable[Row]) -> None:
+        self._write(
+            "UPDATE results SET result = ?, content_type = ?, error = ? WHERE task = ? AND result IS NULL",
+            [(_to_column(row.result, row.content_type), row.content_type, row.error, row.task) for row in rows],
+        )
+
+    def forget(self, ids: Iterable[str]) -> None:
+        """Record that these tasks will never have an outcome."""
+        rows = [(id,) for id in ids]
+        self._write("DELETE FROM results WHERE task = ? AND result IS NULL AND error IS NULL", rows)
+        self._write("UPDATE results SET task = NULL WHERE task = ? AND result IS NULL", rows)
+
+    def _write(self, statement: str, rows: list[Any]) -> None:
+        if rows:
+            with self._explaining_errors(), self._db:
+                self._db.executemany(statement, rows)
+
+    @contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, sqlite3.DatabaseError) as error:
+            code = getattr(error, "sqlite_errorcode", None)
+            is_full = code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+            if is_full or getattr(error, "errno", None) in (ENOSPC, EDQUOT):
+                raise DiskFull(
+                    f"cannot write to {self.name}: its disk is full. The stored results are intact. Free some space, "
+                    "and map again."
+                ) from error
+            if code == sqlite3.SQLITE_BUSY:
+                raise self._reject("another program is writing to it", "End that transaction, and map again") from error
+            raise self._reject(str(error)) from error
+
+    def _reject(self, reason: str, remedy: str = "Pass another `store`") -> InvalidRequest:
+        return InvalidRequest(f"cannot keep results in {self.name}: {reason}. {remedy}.", detail={"field": "store"})
+
+
+def _read_one(db: sqlite3.Connection, query: str, *values: object) -> Any:
+    rows = db.execute(query, values).fetchall()
+    return rows[0][0] if rows else None
+
+
+def _remove_lock(path: str) -> None:
+    with suppress(FileNotFoundError, PermissionError):  # Windows cannot remove an open file.
+        os.unlink(path)
+
+
+def _to_column(data: bytes | None, content_type: str | None) -> bytes | str | None:
+    """Return JSON as text, which SQLite's JSON functions and pandas can read."""
+    with suppress(UnicodeDecodeError):
+        if data is not None and content_type == JSON:
+            return data.decode()
+    return data

@@ -1,0 +1,47 @@
+"""Bulk forms of the requests that take only one task. They overlap their round trips."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from tq.client import decode
+from tq.client.effects import AwaitReply, Operation, StartRequest, bind_request, expect_reply
+from tq.client.ids import to_bytes
+from tq.client.models import TaskInfo
+from tq.client.operations.base import BaseOperations
+from tq.errors import InvalidState, NotFound, Unsupported
+from tq.model.enums import PART_RESULT
+from tq.protocol import messages as m
+
+IN_FLIGHT_MAX: Final = 200
+
+
+class PipelinedOperations(BaseOperations):
+    def _get_many(self, ids: Sequence[str]) -> Operation[list[TaskInfo | None]]:
+        """Return each task with its result, or None if it does not exist."""
+        raw_ids = [to_bytes("ids", id) for id in ids]
+        replies = yield from self._request_each(
+            raw_ids, lambda rid, id: m.GetTask(rid, id, PART_RESULT, self.read_index(), False), m.GetReply
+        )
+        return [None if reply is None else decode.task_info(reply.task, reply.index) for reply in replies]
+
+    def _try_postpone(self, ids: Sequence[str], seconds: int) -> Operation[None]:
+        """Delay those of the tasks that ``update`` accepts."""
+        updates = [(self.new_id(), to_bytes("ids", id), seconds * 1000, None, None) for id in ids]
+        yield from self._request_each(updates, lambda rid, fields: m.UpdateTask(rid, *fields), m.UpdateReply)
+
+    def _request_each(
+        self, items: Sequence[Any], make: Callable[[int, Any], m.Message], reply_class: type[m.Message]
+    ) -> Operation[list[Any]]:
+        replies: list[Any] = []
+        for start in range(0, len(items), IN_FLIGHT_MAX):
+            calls = []
+            for item in items[start : start + IN_FLIGHT_MAX]:
+                calls.append((yield StartRequest(bind_request(item, make), self.deadline_ms(None))))
+            for call in calls:
+                try:
+                    replies.append(expect_reply((yield AwaitReply(call)), reply_class))
+                except (InvalidState, NotFound, Unsupported):
+                    replies.append(None)
+        return replies
