@@ -64,7 +64,7 @@ def test_pages_and_commands_use_no_cluster_terms(directory, monkeypatch, concurr
                 with web.test_request_context(f"/tq{path}"):
                     body, status, _headers = ui.flask(flask.request, path[1:], user="ada")
                 assert (status, CLUSTER_TERMS.search(body.decode())) == (200, None), path
-            for arguments in (["workers"], *(["explain", id] for id in ids)):
+            for arguments in (["doctor"], ["workers"], *(["explain", id] for id in ids)):
                 result = CliRunner().invoke(new_app(), [*arguments, "--brokers", app.brokers])
                 assert result.exit_code == (arguments == ["doctor"]), result.output
                 assert not CLUSTER_TERMS.search(result.output), result.output
