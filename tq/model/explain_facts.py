@@ -61,6 +61,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     snooze_error: str  # The exception from which the latest run raised ``Snooze``, or that postponed the task.
     failing_step: list[Any]  # [name, failed tries, latest error] of a step that will be tried again.
     hooks: list[list[Any]]  # [id, type, state] of each of the task's hooks.
+    returned: str  # The last step of the workflow that it has returned. Older clients could not print an ID in bytes.
 
     # A waiting or skipped task.
     waits_for: list[list[Any]]  # [id, condition, state] of each dependency, or [id, state] of each group member.

@@ -13,6 +13,7 @@ const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
 let pauseMs = EVERY_MS;
 
+const escapeOverrides = (text) => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key : undefined;
 
 function isSameKind(a, b) {
@@ -94,6 +95,28 @@ function localize(root) {
   for (const part of root.querySelectorAll("time[datetime]")) part.title = new Date(part.dateTime).toLocaleString();
 }
 
+function addCopyButtons(root) {
+  for (const command of root.querySelectorAll("code.command, pre > code"))
+    command.insertAdjacentHTML("beforeend", '<button type="button" class="copy" aria-label="Copy the command"></button>');
+}
+
+function filterLogs() {
+  for (const view of document.querySelectorAll(".log-view")) {
+    const text = view.querySelector("input").value.toLowerCase();
+    const entries = [...view.querySelectorAll("[data-level]")];
+    for (const entry of entries) entry.hidden = !entry.textContent.toLowerCase().includes(text);
+    view.querySelector("[role=status]").textContent = text && `${entries.filter((entry) => !entry.hidden).length} of ${entries.length}`;
+  }
+}
+
+/** Scrolls a box sideways until an element is in its middle. */
+function reveal(element, boxSelector) {
+  const box = element?.closest(boxSelector);
+  if (!box) return;
+  const inner = element.getBoundingClientRect(), outer = box.getBoundingClientRect();
+  if (inner.right > outer.right) box.scrollLeft += (inner.left + inner.right - outer.left - outer.right) / 2;
+}
+
 async function refresh() {
   if (!IS_LIVE || document.hidden || !document.querySelector("[data-live]")) return;
   // Each failure doubles the pause, so that open tabs cannot occupy a server whose broker does not respond.
@@ -111,6 +134,7 @@ async function refresh() {
     if (response.status < 500 && Date.now() - startedAt < SLOW_MS) pauseMs = EVERY_MS;
     if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
     localize(page);
+    addCopyButtons(page);
     for (const part of document.querySelectorAll("[data-live]")) {
       const fresh = page.querySelector(`[data-live="${part.dataset.live}"]`);
       if (!fresh || isBusy(part)) continue;
@@ -126,6 +150,7 @@ async function refresh() {
       if (flash) document.querySelector("main").prepend(flash);
     }
     showSelection();
+    filterLogs();
     document.title = page.title;
     const icon = (root) => root.querySelector("link[rel=icon]");
     if (icon(document).getAttribute("href") !== icon(page).getAttribute("href")) icon(document).href = icon(page).getAttribute("href");
@@ -146,7 +171,9 @@ function showAge() {
 document.documentElement.classList.add("has-script");
 localize(document);
 showSelection();
-document.querySelector("nav [aria-current=page]")?.scrollIntoView({block: "nearest", inline: "center"});
+addCopyButtons(document);
+for (const link of document.querySelectorAll("nav [aria-current]")) reveal(link, "nav");
+reveal(document.querySelector(".node.cause"), ".graph");
 (async () => {
   for (;;) {
     await new Promise((wake) => setTimeout(wake, pauseMs));
@@ -162,6 +189,23 @@ document.addEventListener("submit", (event) => {
   // The offset is that of the entered date, which can be on the other side of a change of the clocks.
   const {due, utc_offset: offset} = event.target.elements;
   if (offset && due?.value) offset.value = -new Date(due.value).getTimezoneOffset();
+});
+
+/** The server asks a form's question on a page of its own, unless this script has already asked it. */
+document.addEventListener("formdata", ({target, formData}) => {
+  if (target.matches("[data-confirm], :has([data-confirm])")) formData.set("confirmed", "true");
+});
+
+document.addEventListener("input", filterLogs);
+
+/** Copies a command. `navigator.clipboard` does not exist on sites without HTTPS. */
+document.addEventListener("click", ({target}) => {
+  if (!target.matches(".copy")) return;
+  getSelection().setBaseAndExtent(target.parentNode, 0, target.parentNode, target.parentNode.childNodes.length - 1);
+  if (!document.execCommand("copy")) return;  // The command stays selected, so the user can copy it.
+  getSelection().removeAllRanges();
+  target.classList.add("copied");
+  setTimeout(() => target.classList.remove("copied"), 2000);
 });
 
 /** A page restored from the browser's history gets new form tokens, so that a click repeats the action. */
@@ -222,7 +266,7 @@ document.addEventListener("toggle", ({target}) => {
   const show = (text, step) => {
     const follows = shown.scrollTop + shown.clientHeight >= shown.scrollHeight - 1;
     if (shown.lastChild?.dataset.step !== step) shown.appendChild(document.createElement("span")).dataset.step = step;
-    shown.lastChild.textContent = (shown.lastChild.textContent + text).slice(-STREAM_CHARS_MAX);
+    shown.lastChild.textContent = (shown.lastChild.textContent + escapeOverrides(text)).slice(-STREAM_CHARS_MAX);
     for (let chars = shown.textContent.length; chars > STREAM_CHARS_MAX; shown.firstChild.remove()) chars -= shown.firstChild.textContent.length;
     if (follows) shown.scrollTop = shown.scrollHeight;
   };

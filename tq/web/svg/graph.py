@@ -1,4 +1,4 @@
-"""Lays out a group's members as a dependency graph, with each task to the right of its dependencies.
+"""Lays out tasks as a dependency graph, with each task to the right of its dependencies.
 
 Each connected component is laid out in layers, by the longest path from a task without dependencies. The components
 then flow from left to right and wrap like text, so that independent tasks form a grid in submission order.
@@ -18,17 +18,16 @@ import attrs
 
 from tq.client.models import TaskInfo
 
-NODE_WIDTH: Final = 132
-NODE_HEIGHT: Final = 26
-GAP_X: Final = 28
+NODE_WIDTH: Final = 172
+NODE_HEIGHT: Final = 44
+GAP_X: Final = 24
 GAP_Y: Final = 8
 FRAME_PADDING: Final = 5
 """The space between a frame and the nodes inside it."""
-COLUMNS_MAX: Final = 7
+COLUMNS_MAX: Final = 6
 """The number of columns that fit on the page. Only a longer chain makes the graph wider."""
 ROWS_MIN: Final = 12
 """A layer with at most this many tasks always stays in one column."""
-LABEL_CHARS_MAX: Final = 16
 
 
 @attrs.frozen
@@ -51,11 +50,9 @@ class Node:
 
     @property
     def label(self) -> str:
-        """The task type, shortened from the left because the end of a dotted name is the most specific part."""
-        name = self.task.type
-        while len(name) > LABEL_CHARS_MAX and "." in name:
-            name = name.partition(".")[2]
-        return name if len(name) <= LABEL_CHARS_MAX else f"…{name[1 - LABEL_CHARS_MAX :]}"
+        """The task type without its module, or a group's name and size."""
+        name = self.task.type.rpartition(".")[2] or self.task.type
+        return f"{name} of {self.task.members['total']:,}" if self.task.members else name
 
 
 @attrs.frozen
@@ -71,6 +68,13 @@ class Graph:
     nodes: list[Node] = attrs.field(factory=list)
     edges: list[Edge] = attrs.field(factory=list)
     frames: list[Box] = attrs.field(factory=list)
+
+    @property
+    def title(self) -> str:
+        """The names of the first and the last task, apart from error handlers."""
+        steps = [node for node in self.nodes if "failure" not in dict(node.task.depends_on).values()] or self.nodes
+        steps = sorted(steps, key=lambda node: node.box.x)
+        return " → ".join(dict.fromkeys([steps[0].label, steps[-1].label]))
 
     @property
     def width(self) -> float:
@@ -101,7 +105,7 @@ class _Component:
 
     @property
     def rows(self) -> int:
-        return 1 + int(max(row for _column, row in self.positions.values()))
+        return 1 + math.ceil(max(row for _column, row in self.positions.values()))
 
 
 def build_graph(members: Sequence[TaskInfo]) -> Graph:
@@ -169,6 +173,8 @@ def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]])
         level[id] = 1 + max((level[parent] for parent in parents[id]), default=-1)
     layers = [[id for id in ids if level[id] == index] for index in range(1 + max(level.values()))]
     rows = _choose_row_count(layers)
+    if rows == max(map(len, layers)):
+        return _lay_out_branches(layers, parents)
     component = _Component()
     column = 0
     for layer in layers:
@@ -184,6 +190,29 @@ def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]])
             component.frames.append((column, top, column + columns - 1, top + height - 1))
         column += columns
     return component
+
+
+def _lay_out_branches(layers: Sequence[Sequence[str]], parents: Mapping[str, Sequence[str]]) -> _Component:
+    """Give each branch its own rows, so that the edge from a short branch does not pass behind a longer one."""
+    heights = {id: 0.0 for layer in layers for id in layer}
+    for id in reversed(heights):
+        heights[id] = max(1, round(heights[id]))
+        for parent in parents[id]:
+            heights[parent] += heights[id] / len(parents[id])
+    rows: dict[str, float] = {}
+    for layer in layers:
+        by_centre: dict[float, list[str]] = {}
+        for id in layer:
+            parent_rows = [rows[parent] for parent in parents[id]] or [0]
+            by_centre.setdefault(math.floor(min(parent_rows) + max(parent_rows)) / 2, []).append(id)
+        free_row = -math.inf
+        for centre, siblings in sorted(by_centre.items()):
+            free_row = max(free_row, centre - sum(heights[id] for id in siblings) / 2)
+            for id in siblings:
+                rows[id] = free_row + heights[id] / 2
+                free_row += heights[id]
+    top = min(rows.values())
+    return _Component({id: (column, rows[id] - top) for column, layer in enumerate(layers) for id in layer})
 
 
 def _choose_row_count(layers: Sequence[Sequence[str]]) -> int:
@@ -213,8 +242,9 @@ def _build_box(left: float, top: float, right: float, bottom: float) -> Box:
 
 
 def _build_edge_path(parent: Box, child: Box) -> str:
-    """Return the SVG path of a curve from the parent's right edge to the child's left edge."""
+    """Return the SVG path of a line from the parent's right edge to the child's left edge. It bends at its end."""
     x, y = parent.x + parent.width, parent.y + parent.height / 2
     to_x, to_y = child.x, child.y + child.height / 2
-    half = (to_x - x) / 2
-    return f"M{x:g} {y:g}C{x + half:g} {y:g} {to_x - half:g} {to_y:g} {to_x:g} {to_y:g}"
+    bend_x = max(x, to_x - GAP_X)
+    middle_x = (bend_x + to_x) / 2
+    return f"M{x:g} {y:g}H{bend_x:g}C{middle_x:g} {y:g} {middle_x:g} {to_y:g} {to_x:g} {to_y:g}"

@@ -132,9 +132,11 @@ def build_timeline(rows: Sequence[Row]) -> Timeline | None:
 
 
 def build_group_timeline(members: Sequence[TaskInfo], now: float) -> Timeline | None:
-    """Build the timeline of a group's members. Unfinished spans extend to the Unix timestamp ``now``."""
+    """Build the timeline of a group or workflow. Unfinished spans extend to the Unix timestamp ``now``."""
     by_id = {task.id: task for task in members}
-    return build_timeline([_build_row(task, by_id, now) for task in members])
+    if timeline := build_timeline([_build_row(task, by_id, now) for task in members]):
+        timeline.rows.sort(key=lambda item: item[0].spans[-1].kind != "ran")  # Tasks that have not run come last.
+    return timeline
 
 
 def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row:
@@ -161,7 +163,10 @@ def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row
         started = min(end, max(ready, started))
         spans += [Span("waited", ready, started)] if started > ready else []
         spans.append(Span("ran", started, end))
-    return Row(task.type, task.state, spans, f"/{'groups' if is_group else 'tasks'}/{task.id}")
+    name = f"{task.type}({task.arguments})" if task.arguments else task.type
+    link = f"/{'groups' if is_group else 'tasks'}/{task.id}"
+    caption = task.state if task.ended and started is None else ""
+    return Row(name, task.state, spans, link, caption, is_pinned=task.state == "dead")
 
 
 def _list_dependency_names(parents: Sequence[TaskInfo]) -> str:

@@ -60,6 +60,7 @@ async def show_overview(page: PageRequest) -> Response:
         health=health,
         top_problems=top_problems,
         other_problems=other_problems,
+        failures=overview.failures or (),
         metrics=metrics,
         totals=totals,
         activity=activity.build_activity(query, history and _filter_marks(history, overview.status)),

@@ -20,18 +20,16 @@ from tq.model.explain_facts import ExplainFacts
 from tq.web.api.tasks import decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
 from tq.web.request_context import RequestContext
-from tq.web.svg import graph, timeline
 from tq.web.ui.render import strip_state
+from tq.web.ui.task_graph import ID_TIME_CHARS, TASKS_MAX, TaskGraph
+from tq.web.ui.task_names import load_names
 
-GRAPH_MEMBERS_MAX: Final = 200
 BLOCKERS_MAX: Final = 5
 """The most unfinished or failed members that the page highlights."""
 COUNTED_MAX: Final = 10_000
 TYPES_MAX: Final = 50
 COUNT_TIMEOUT_S: Final = 1.0
 DEPENDENTS_MAX: Final = 10
-ID_TIME_CHARS: Final = 13
-"""The length of the part of a UUIDv7 that holds the millisecond in which it was generated."""
 
 
 async def load_page(
@@ -53,7 +51,7 @@ async def load_page(
             lambda: client.group(id),
             lambda: client.explain(id),
             # ``NO_PARTS`` omits each member's payload, result and attempts.
-            lambda: client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
+            lambda: client.group_members(id, parts=NO_PARTS, limit=TASKS_MAX + 1, cursor=decode_cursor(cursor)),
         )
     fits_on_one_page = cursor is None and page.cursor is None
     facts = facts_of(explanation)
@@ -69,12 +67,19 @@ async def load_page(
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total - count_unfinished(group.members),
-        "graph": graph.build_graph(page.tasks) if fits_on_one_page and page.tasks else None,
-        "timeline": timeline.build_group_timeline(page.tasks, now) if fits_on_one_page else None,
+        "drawing": await _draw(client, id, now) if fits_on_one_page and page.tasks else None,
+        "names": await load_names(client, [explanation, *explanation.causes]),
         "types": None if fits_on_one_page or is_refresh or cursor else await _count_types(client, id),
         "members": page.tasks,
         "next": encode_cursor(page.cursor),
     }
+
+
+async def _draw(client: AsyncClient, id: str, now: float) -> dict[str, Any]:
+    graph = TaskGraph(client)
+    await graph.add_steps([await client.get(id, parts=NO_PARTS)])
+    await graph.expand()
+    return await graph.draw(now)
 
 
 async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
@@ -92,7 +97,7 @@ async def _find_dependents(client: AsyncClient, id: str, facts: ExplainFacts) ->
     listed_dependents = await gather(
         *[partial(_fetch_member, client, task_id) for task_id, _ in facts.get("dependents", ())]
     )
-    page = await client.list(id_prefix=id[:ID_TIME_CHARS], limit=GRAPH_MEMBERS_MAX)
+    page = await client.list(id_prefix=id[:ID_TIME_CHARS], limit=TASKS_MAX)
     by_id = {task.id: task for task in page.tasks if id in dict(task.depends_on)}
     by_id |= {task.id: task for task in listed_dependents if task is not None}
     return [by_id[task_id] for task_id in sorted(by_id)[:DEPENDENTS_MAX]]
@@ -108,7 +113,7 @@ async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, in
     with anyio.move_on_after(COUNT_TIMEOUT_S):
         while True:
             # ``NO_PARTS`` omits each member's payload, result and attempts.
-            page = await client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX, cursor=cursor)
+            page = await client.group_members(id, parts=NO_PARTS, limit=TASKS_MAX, cursor=cursor)
             counts.update(member.type for member in page.tasks)
             cursor = page.cursor
             if cursor is None or counts.total() >= COUNTED_MAX:

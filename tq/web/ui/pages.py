@@ -25,6 +25,7 @@ from tq.web.ui.limit_pages import show_limit, show_limits
 from tq.web.ui.resubmit import resubmit_task
 from tq.web.ui.site import PageRoute
 from tq.web.ui.task_pages import (
+    download_log,
     list_completions,
     search,
     show_durable_tasks,
@@ -35,6 +36,7 @@ from tq.web.ui.task_pages import (
     show_task,
     show_tasks,
 )
+from tq.web.ui.workflow_page import show_workflow
 
 READ, SUBMIT, OPERATE, ADMIN = Permission.READ, Permission.SUBMIT, Permission.OPERATE, Permission.ADMIN
 
@@ -46,6 +48,8 @@ ROUTES: Final = (
     PageRoute("GET", "/limits/{name}", show_limit, READ),
     PageRoute("GET", "/tasks", show_tasks, READ, "Tasks"),
     PageRoute("GET", "/tasks/{id}", show_task, READ),
+    PageRoute("GET", "/tasks/{id}/log", download_log, READ),
+    PageRoute("GET", "/workflows/{id}", show_workflow, READ),
     PageRoute("GET", "/durable", show_durable_tasks, READ, "Durable tasks"),
     PageRoute("GET", "/groups/{id}", show_group, READ),
     PageRoute("GET", "/jobs", show_jobs, READ),

@@ -1,4 +1,4 @@
-"""Submits a copy of a task with an edited payload."""
+"""Runs a task again as ``tq run-again`` does, or submits a copy with an edited payload."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from starlette.responses import Response
 from tq.client import celery_tasks
 from tq.client.models import TaskInfo
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
+from tq.errors import Conflict, InvalidState
 from tq.model.enums import RUN_AGAIN_HEADER, RUN_HEADER
 from tq.model.task_spec import JSON
 from tq.web.api.http import read_form
 from tq.web.api.idempotency import deduplicate_form
+from tq.web.ui.health_summary import capitalize_first
 from tq.web.ui.site import FORM_TOKEN_FIELD, PageRequest
 from tq.web.ui.truncate import LINE_END, to_editable_text
 
@@ -22,10 +24,7 @@ RESUBMITTED: Final = "Submitted a new task, which is shown below."
 
 
 async def resubmit_task(page: PageRequest) -> Response:
-    """Submit a copy of a task with the payload that the user edited, and redirect to the new task.
-
-    The copy is an independent task, so it omits the headers that mark the original as a rerun or a continued task.
-    """
+    """Run a task again with the payload in the form, and redirect to the new task."""
     form = await read_form(page.request)
     original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
     try:
@@ -35,8 +34,23 @@ async def resubmit_task(page: PageRequest) -> Response:
         return page.site.redirect_with_error(
             f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
         )
+    # The form's unique token makes a double click submit only one copy.
+    form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
+    client = deduplicate_form(page.context.client, form_token, "again", {"id": original.id, "payload": payload})
+    try:
+        if original.ended and payload == (original.payload or b""):
+            submitted = await client.run_again(original.id)
+        else:
+            submitted = await client.submit_spec(_build_copy(original, payload))
+    except (Conflict, InvalidState) as error:
+        return page.site.redirect_with_error(f"/tasks/{original.id}", capitalize_first(error.message))
+    return page.site.redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
+
+
+def _build_copy(original: TaskInfo, payload: bytes) -> TaskSpec:
+    """Return an independent task with the options that brokers report. The form lists those that it lacks."""
     headers = {name: text for name, text in original.headers.items() if name not in (RUN_AGAIN_HEADER, RUN_HEADER)}
-    spec = TaskSpec(
+    return TaskSpec(
         original.type,
         payload,
         original.queue,
@@ -47,11 +61,6 @@ async def resubmit_task(page: PageRequest) -> Response:
         retry=None if original.attempts_max is None else Retry(original.attempts_max),
         content_type=original.content_type or CONTENT_TYPE_DEFAULT,
     )
-    # The form's unique token makes a double click submit only one copy.
-    form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
-    client = deduplicate_form(page.context.client, form_token, "again", {"spec": spec})
-    submitted = await client.submit_spec(spec)
-    return page.site.redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
 
 
 def get_editable_payload(task: TaskInfo) -> str | None:

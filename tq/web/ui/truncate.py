@@ -18,6 +18,8 @@ from tq.model.task_spec import JSON
 ITEM_BYTES_MAX: Final = 64 * limits.KIB
 PAGE_BYTES_MAX: Final = 4 * ITEM_BYTES_MAX
 ELLIPSIS: Final = "…"
+OVERRIDE: Final = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
+"""The characters that set the direction of the text after them. They can make "$1900" read "0091$"."""
 
 
 class Truncator:
@@ -29,11 +31,16 @@ class Truncator:
     def __call__(self, text: str, max_bytes: int = ITEM_BYTES_MAX) -> Markup:
         """Return the longest escaped prefix of ``text`` that fits, followed by an ellipsis if it is incomplete."""
         budget = min(max_bytes, self._remaining_bytes)
+        text = escape_overrides(text[: budget + 1])
         prefix = text[:budget]
         while (size := _count_bytes(escape(prefix))) > budget:
             prefix = prefix[: len(prefix) * budget // size]  # Shorten it in proportion to the excess.
         self._remaining_bytes -= size
         return escape(prefix) + (ELLIPSIS if len(prefix) < len(text) else "")
+
+
+def escape_overrides(text: str) -> str:
+    return OVERRIDE.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def to_display_text(data: bytes, content_type: str | None) -> str | None:

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
-from typing import Final
 
 from tq.errors import InvalidRequest
 from tq.web.api.tasks import TIMESTAMP
-
-CONFIRMED_FIELD: Final = "confirmed"
-"""The field with which the user accepts a due time in the past."""
 
 
 def to_parameters(form: Mapping[str, list[str]]) -> dict[str, list[str]]:

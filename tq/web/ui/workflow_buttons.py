@@ -9,18 +9,20 @@ import anyio
 import attrs
 
 from tq.client.async_client import AsyncClient
-from tq.client.whole_workflows import afind_workflow, count_unfinished, get_root_id
-from tq.errors import TqError
+from tq.client.operations.workflows import WorkflowInfo
+from tq.client.whole_workflows import afind_workflow, count_unfinished
+from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
 
 LOOKUP_TIMEOUT_S: Final = 3.0
+NESTING_MAX: Final = 16
 
 
 @attrs.frozen
 class WorkflowButtons:
-    root_id: str
-    task_count: int
     can_cancel: bool
     can_retry: bool
+    is_returned: bool
+    outer_id: str | None = None  # The task to retry instead, because its own workflow has failed with this one.
 
 
 async def load_buttons(client: AsyncClient, id: str) -> WorkflowButtons | None:
@@ -33,10 +35,29 @@ async def load_buttons(client: AsyncClient, id: str) -> WorkflowButtons | None:
         progress, handlers = workflow.progress, workflow.error_handlers
         # The broker presents any single task as a workflow, because it may return one later.
         if progress.total > 1 or len(workflow.steps) > 1 or handlers or workflow.returned_by:
-            return WorkflowButtons(
-                root_id=get_root_id(workflow),
-                task_count=progress.total,
-                can_cancel=progress.state == "running" or count_unfinished(progress.members) > 0,
-                can_retry=progress.state in ("dead", "cancelled"),
-            )
+            buttons = choose_buttons(workflow)
+            outer_id = await _find_outermost_failed(client, workflow) if buttons.can_retry else None
+            return attrs.evolve(buttons, outer_id=outer_id)
     return None
+
+
+def choose_buttons(workflow: WorkflowInfo) -> WorkflowButtons:
+    progress = workflow.progress
+    return WorkflowButtons(
+        can_cancel=progress.state == "running" or count_unfinished(progress.members) > 0,
+        can_retry=progress.state in ("dead", "cancelled"),
+        is_returned=workflow.returned_by is not None,
+    )
+
+
+async def _find_outermost_failed(client: AsyncClient, workflow: WorkflowInfo) -> str | None:
+    id = None
+    with suppress(NotFound, InvalidState, PermissionDenied):  # The inner workflows can still be retried.
+        for _ in range(NESTING_MAX):
+            if (returned_by := workflow.returned_by) is None:
+                break
+            workflow = await afind_workflow(client, returned_by)
+            if workflow.progress.state != "dead":
+                break
+            id = returned_by
+    return id

@@ -6,6 +6,7 @@ The queue is embedded, so its broker would accept every request. Only the web UI
 from __future__ import annotations
 
 import html
+import io
 import re
 import shlex
 import sys
@@ -413,3 +414,18 @@ def test_cluster_records_the_person_and_survives_frozen_nodes(
     assert min(time_page("/workers")[1] for _ in range(3)) < 2
     assert min(time_page("/bulk/retry_tasks?state=dead")[1] for _ in range(3)) < 2
     app.close()
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_oversized_form_is_rejected_without_reading_it_all(site: Site, is_chunked: bool) -> None:
+    size = 2 * mounted.FORM_BYTES_MAX
+    body = io.BytesIO(b"a" * size)
+    environ = {
+        "REQUEST_METHOD": "POST",
+        "CONTENT_TYPE": "application/x-www-form-urlencoded",
+        "HTTP_SEC_FETCH_SITE": "same-origin",
+        "wsgi.input": body,
+        **({"wsgi.input_terminated": True} if is_chunked else {"CONTENT_LENGTH": str(size)}),
+    }
+    assert site.ui.flask(flask.Request(environ), "do/cancel_task", user="ada", role="operator")[1] == 413
+    assert body.tell() <= (1.1 * mounted.FORM_BYTES_MAX if is_chunked else 0)

@@ -6,6 +6,7 @@ import json
 
 import attrs
 import pytest
+from markupsafe import Markup
 
 from tests.unit.web.ui.task_page import page
 from tq.client.models import Attempt, TaskInfo
@@ -96,7 +97,8 @@ def test_errors_headers_tags_and_dependencies_are_bounded() -> None:
 def test_attempt_log_is_separate_from_the_traceback() -> None:
     error = attach_log(build_error("ValueError", "x", "Traceback: …"), ["12:00:00.000 info shop: paid"])
     shown = page(error=tuple(error))
-    assert '<summary>Last log lines</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
+    log = shown.partition("Last log lines")[2].partition("</pre>")[0]
+    assert Markup(log[log.index("<pre") :]).striptags() == "12:00:00.000 info shop: paid"
     assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown
 
 
@@ -132,3 +134,13 @@ def test_large_data_is_truncated_and_not_editable() -> None:
 )
 def test_editable_text_preserves_the_data(data: bytes, content_type: str, shown: str | None) -> None:
     assert to_editable_text(data, content_type) == shown
+
+
+@pytest.mark.parametrize("code", [*range(0x202A, 0x202F), *range(0x2066, 0x206A)])
+def test_directional_overrides_are_escaped_except_in_editable_fields(code: int) -> None:
+    text = f"Ana{chr(code)} $1900"
+    shown = page(payload=text.encode(), headers={"customer": text}, error=("Error", text, text), tags=(text,))
+    display, _tag, editor = shown.partition("<textarea")
+    assert chr(code) not in display
+    assert display.count(f"Ana\\u{code:x} $1900") == 5
+    assert text in editor
