@@ -170,6 +170,8 @@ def test_restricted_key_gains_no_access(shop: Shop) -> None:
             assert result.returncode != 0
             assert [response.status for response in responses] == [403] * 3
             assert list_buttons(shop, f"/tasks/{id}", key) == []
+            responses.append(request(shop, "GET", f"//workflows/{id}", key=key))
+            assert b'data-key="hidden"' in responses[-1].body
             texts += [result.stdout, result.stderr, *[response.body.decode() for response in responses]]
         assert not re.search(f"{HIDDEN}|{hidden}|{hidden.replace('-', '')}", "".join(texts))
         assert read_states(shop, ids) == before
