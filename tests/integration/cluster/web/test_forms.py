@@ -15,12 +15,13 @@ from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import Sandbox, eventually, start_all
 from tests.integration.cluster.security.endpoints import Shop
 from tests.integration.cluster.web.browser import launch_browser
-from tests.integration.cluster.web.test_web_pages import SCREENS, pause_task, start_durable_task
+from tests.integration.cluster.web.durable_states import pause_task, start_durable_task
 from tq import App, Client, GroupSpec, TaskSpec
 from tq.model import step_record
 from tq.model.enums import HOOK_HEADER, Outcome
 from tq.system import RealClock
 from tq.web.ui.actions import BULK_ACTIONS
+from tq.web.ui.pages import ROUTES
 from tq.web.ui.render import ASSETS_DIR, Renderer
 
 FORM_NAMES = re.compile(r"""action="(?:\{\{ root }})?/(?:do/|(?!do/))(\w+)|action_button\('(\w+)""")
@@ -277,7 +278,7 @@ def api_key(visit: Visit) -> None:
 @covers("tasks", "queues", "durable", "search")
 def filters(visit: Visit) -> None:
     pause_task(visit.web, visit.name, "charge")
-    for path in SCREENS:
+    for path in [route.path for route in ROUTES if route.label]:
         visit.open(path)
     for path in (f"/tasks?queue={visit.name}", "/queues", "/durable"):
         visit.open(path)

@@ -17,12 +17,12 @@ from playwright.sync_api import Page, expect
 from tests.integration.cluster.http import WebServer, start_web_server
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
 from tests.integration.cluster.web.browser import launch_browser
+from tests.integration.cluster.web.durable_states import pause_task, start_durable_task
 from tests.unit.client.celery_payloads import payload
 from tq import Client, GroupSpec, TaskSpec
 from tq.client.operations.streams import Part, encode_part
 from tq.client.specs import encode
 from tq.model import step_record
-from tq.model.divergence import Cause, Divergence
 from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
 
@@ -271,27 +271,6 @@ def test_stored_values_appear_and_change_on_an_open_page(quiet_page: Page, quiet
         page.locator("[data-live=values]", has_text=stage).wait_for()
     assert page.locator("main img").count() == 0
     web.request("POST", f"/tasks/{id}/cancel", {"grace": 0})
-
-
-def start_durable_task(web: WebServer, queue: str, row: bytes, outcome: Outcome, body: Any) -> str:
-    """Submit a task, act as a worker that records one row and ends the run with an outcome, and return the task ID."""
-    id = web.submit("sell", queue)
-    with Client(web.brokers) as client, Wire(web.brokers) as wire:
-        session = client.register_worker(["sell", *Feature], [queue])
-        (grant,) = session.claim(1, wait=5)
-        raw = UUID(id).bytes
-        items = [[raw, grant.fence, n, data, None, False] for n, data in enumerate((step_record.START_ROW, row))]
-        wire.send(m.Remember(1, UUID(session.id).bytes, items))
-        assert wire.receive(1)[0].items == [0, 0]
-        wire.send(m.TaskResult(2, UUID(session.id).bytes, [[raw, grant.fence, outcome, body]]))
-        assert wire.receive(1)[0].items == [0]
-        session.close()
-    return id
-
-
-def pause_task(web: WebServer, queue: str, recorded: str, *held: str) -> str:
-    row = step_record.encode_result(b"a" * 16, recorded, 1, "application/json", b"1")
-    return start_durable_task(web, queue, row, Outcome.PAUSE, Divergence(1, recorded, held, Cause.BLOCKED).to_body())
 
 
 def test_durable_tasks_are_listed_by_status(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
