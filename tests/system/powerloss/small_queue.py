@@ -107,6 +107,22 @@ def submissions_fill_the_disk(size: int, batch: int) -> None:
     check_recovery(accepted)
 
 
+def schedules_fill_the_disk() -> None:
+    def add_schedule() -> list:
+        return [app.client.set_cron(uuid.uuid4().hex, "0 0 29 2 *", "other", os.urandom(60_000))]
+
+    with app.embedded(QUEUE, concurrency=0):
+        (broker,) = find_brokers(QUEUE.resolve())
+        (schedule,) = add_schedule()
+        fill_disk()
+        os.truncate(FILLER, FILLER.stat().st_size - MIB)
+        accepted = fill_queue(lambda: [app.client.run_cron(schedule.name)])
+        os.truncate(FILLER, FILLER.stat().st_size - MIB)
+        fill_queue(add_schedule)
+        kill_on_full_disk(broker)
+    check_recovery(accepted)
+
+
 def tasks_fill_the_disk(kind: str) -> None:
     log = io.StringIO()
     logging.getLogger("tq").addHandler(logging.StreamHandler(log))
@@ -166,6 +182,7 @@ SCENARIOS = {
     },
     **{kind: partial(tasks_fill_the_disk, kind) for kind in ("results", "steps", "log", "retries")},
     "waiting-results": waiting_results_are_stored_later,
+    "schedules": schedules_fill_the_disk,
     "drain": full_queue_drains,
     "backup": partial(backup_during_writes, fits=True),
     "backup-of-a-full-queue": partial(backup_during_writes, fits=False),

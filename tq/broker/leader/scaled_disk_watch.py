@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.broker.core.context import NodeContext
@@ -32,7 +32,10 @@ from tq.broker.leader.disk_watch import (
     DiskWatch,
 )
 from tq.errors import DiskFull
-from tq.statemachine.commands import Command, CronTick, NoteAction, NotesChange, Signal, Submit, SubmitGroups
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Command
+from tq.statemachine.durable import step_log
+from tq.store.tables import Table
 
 WATERMARK_VARIABLE: Final = "TQ_LIMITS__DISK_FREE_MIN_BYTES"  # Setting it selects the fixed reserve.
 BASE_BYTES: Final = 2 * limits.MIB  # For the small files, and for the log until its next compaction.
@@ -42,7 +45,8 @@ RESULT_BYTES: Final = (1 + PAGE_COPIES) * PAGE_ROUNDING * SMALL_ITEM_BYTES
 RESULTS_BYTES_MAX: Final = 80 * limits.MIB  # This keeps a large queue's watermark below 128 MiB.
 STEP_BYTES: Final = 512 * limits.KIB  # The reserve has this much to spare, so that it is not resized for every command.
 LOG_ROOM_BYTES: Final = 128 * limits.KIB  # The free space for the next log entries.
-SUBMISSIONS: Final = (Submit, SubmitGroups)
+SUBMISSIONS: Final = (c.Submit, c.SubmitGroups)
+ADDITIONS: Final = (*DATA_COMMANDS, c.SubmitGroups, c.Signal, c.RunAgain, c.CronSet, c.CronsDeclare, c.CronRun)
 
 
 class SpaceNeeds(NamedTuple):
@@ -91,7 +95,7 @@ class ScaledDiskWatch(DiskWatch):
 
     def guard_own(self, propose: Propose) -> Propose:
         """Wrap ``propose`` for the leader's own commands, of which only a schedule's can add data without limit."""
-        return self._guard(propose, lambda command: isinstance(command, CronTick))
+        return self._guard(propose, lambda command: isinstance(command, c.CronTick))
 
     @contextmanager
     def lend_reserve(self) -> Iterator[None]:
@@ -142,13 +146,14 @@ class ScaledDiskWatch(DiskWatch):
 
     def _guard(self, propose: Propose, may_reject: Callable[[Command], bool]) -> Propose:
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
-            cost = COPIES_MAX * size
+            inner = _unwrap(command)
+            cost = COPIES_MAX * size + PAGE_ROUNDING * self._measure_copy(inner)
             if isinstance(command, SUBMISSIONS):
                 cost += len(command.specs) * RESULT_BYTES
             is_covered = (
                 cost <= self._covered_cost and self._disk.free_bytes() >= self._log_room_bytes + PAGE_ROUNDING * size
             )
-            if not is_covered and may_reject(command):
+            if not is_covered and may_reject(inner):
                 self._check_space(command, size, cost)
 
             def on_done(result: object, index: int) -> None:
@@ -166,6 +171,13 @@ class ScaledDiskWatch(DiskWatch):
 
         return guarded
 
+    def _measure_copy(self, command: Command) -> int:
+        """Return how many stored bytes a command can duplicate, which its own size does not include."""
+        if isinstance(command, c.RunAgain):
+            step_bytes = step_log.read_header_of(self._store.txn, command.task).size_bytes if command.rows else 0
+            return len(self._store.txn.get(Table.SPECS, command.task) or b"") + step_bytes
+        return limits.CRON_TASK_BYTES_MAX if isinstance(command, c.CronRun) else 0
+
     def _check_space(self, command: Command, size: int, cost: int) -> None:
         needs = self._compute_needs()
         kept_bytes = needs.submit_bytes if isinstance(command, SUBMISSIONS) else needs.floor_bytes
@@ -179,7 +191,14 @@ class ScaledDiskWatch(DiskWatch):
             )
 
 
+def _unwrap(command: Command) -> Command:
+    if not isinstance(command, c.Audited):
+        return command
+    array: list[Any] = command.command
+    return c.COMMANDS[array[0]](*array[1:])
+
+
 def _adds_data(command: Command) -> bool:
-    if isinstance(command, NotesChange):
-        return any(item[0] != NoteAction.REMOVE for item in command.items)
-    return isinstance(command, (*DATA_COMMANDS, SubmitGroups, Signal))
+    if isinstance(command, c.NotesChange):
+        return any(item[0] != c.NoteAction.REMOVE for item in command.items)
+    return isinstance(command, ADDITIONS)

@@ -18,6 +18,8 @@ from tq.errors import DiskFull
 from tq.limits import MIB
 from tq.sim.clock import VirtualClock
 from tq.statemachine import commands as c
+from tq.statemachine.decode import to_array
+from tq.statemachine.durable import step_log
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
 from tq.system import LOCK_NAME, RealDisk
@@ -67,6 +69,12 @@ def test_reserve_grows_before_data_is_accepted(node):
         (c.NotesChange([[c.NoteAction.SET, "key", b"", 1]]), True, False),
         (c.NotesChange([[c.NoteAction.REMOVE, "key", None, 1]]), True, True),
         (c.Purge(b"", []), True, True),
+        (c.RunAgain(bytes(16), bytes(16), []), True, False),
+        (c.CronsDeclare(b"", []), True, False),
+        (c.CronRun(b"", "name"), True, False),
+        (c.Audited("", "", to_array(c.CronRun(b"", "name"))), True, False),
+        (c.Audited("", "", to_array(c.CronSet(b"", "name", {}, ""))), True, False),
+        (c.Audited("", "", to_array(c.CronRemove(b"", "name"))), True, True),
     ],
 )
 def test_small_commands_on_a_full_disk(node, command, fits_reserve, fits_floor):
@@ -76,6 +84,16 @@ def test_small_commands_on_a_full_disk(node, command, fits_reserve, fits_floor):
     node.disk.reserve(2 * MIB)
     node.space = 2 * MIB
     assert accepts(node, command, 100) == fits_floor
+
+
+@pytest.mark.parametrize(("rows", "copy_bytes"), [([], MIB), ([0], 4 * MIB)])
+def test_reruns_are_charged_for_the_data_that_they_copy(node, rows, copy_bytes):
+    task = bytes(16)
+    node.store.txn.put(Table.SPECS, task, bytes(MIB))
+    step_log.write_header(node.store.txn, task, step_log.Header(record_count=1, size_bytes=3 * MIB))
+    node.store.checkpoint(5)
+    accepted = sum(accepts(node, c.RunAgain(b"", task, rows), 32) for _ in range(40))
+    assert 8 * MIB < accepted * copy_bytes < node.disk.reserved_bytes / 2
 
 
 def test_other_programs_cannot_take_the_reserve(node):
