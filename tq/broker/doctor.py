@@ -85,17 +85,18 @@ def check_node(
 
 
 def _check_directory(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
-    # Accept a network file system here, so that `_check_file_system` can report it.
-    disk = RealDisk(config.node.data_dir, may_be_remote=True)
-    yield from _check_small_files(disk, config)
-    yield _check_file_system(disk)
-    yield _check_free_space(disk, config)
-    yield _check_sync_latency(disk, config, clock)
-    # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
     try:
+        # Accept a network file system here, so that `_check_file_system` can report it.
+        disk = RealDisk(config.node.data_dir, may_be_remote=True)
+        yield from _check_small_files(disk, config)
+        yield _check_file_system(disk)
+        yield _check_free_space(disk, config)
+        yield _check_sync_latency(disk, config, clock)
+        # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
         is_stopped = _try_lock(disk)
     except PermissionError as error:
-        yield Finding("data", f"cannot open {error.filename}: {error.strerror}. Check its owner", is_problem=True)
+        text = f"user {os.geteuid()} may not open {error.filename}. Check its owner and its parent directories"
+        yield Finding("data", text, is_problem=True)
         return
     try:
         yield from _check_data(disk, clock, is_stopped=is_stopped, is_deep=is_deep)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -16,12 +17,14 @@ import pytest
 from tests.integration.cluster.embedded.queues import WAIT_S
 from tq import App, AsyncClient, Client
 from tq.auth import api_keys
+from tq.broker.doctor import check_node
 from tq.cli.provisioning.file_owner import run_as_owner
 from tq.client.cluster_identity import Match, compare
+from tq.config import load
 from tq.errors import ConfigError, DiskFull
 from tq.net.embedded.directory import create_queue
 from tq.net.options import ConnectionOptions
-from tq.system import RealRandom
+from tq.system import RealClock, RealRandom
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
 
@@ -230,6 +233,23 @@ def test_offline_work_reports_its_error(stopped):
 
     with pytest.raises(DiskFull, match="no space"):
         run_as_owner(str(stopped), fail)
+
+
+def test_doctor_reports_a_directory_that_its_owner_cannot_reach(site, stopped):
+    site.chmod(0o700)
+    settings = load(None, {}, {"node.data_dir": str(stopped)}).config
+    *_, finding = check_node(settings, RealClock(), is_deep=False, run_as_owner=run_as_owner)
+    assert (finding.subject, finding.is_problem) == ("data", True)
+
+
+@pytest.mark.release
+def test_restore_works_from_roots_private_installation(running, site, monkeypatch):
+    assert tq(site, "backup", "backup", "--brokers", f"embedded:{running}").returncode == 0
+    shutil.copytree(sys.modules["tq"].__path__[0], site / "private/tq")
+    (site / "private").chmod(0o700)
+    monkeypatch.setenv("PYTHONPATH", str(site / "private"))
+    done = tq(site, "restore", "backup", "--brokers", f"embedded:{site}/home")
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.release
