@@ -23,8 +23,10 @@ T = TypeVar("T")
 
 
 @contextmanager
-def lock_data_dir(root: str) -> Iterator[RealDisk]:
+def lock_data_dir(root: str, *, create: bool = True) -> Iterator[RealDisk]:
     """Lock a data directory, so that no broker can start on it.
+
+    Without ``create``, a directory that has no lock file, and is therefore not in use, stays unlocked.
 
     Raises:
         ConfigError: ``root`` is not a data directory, or a broker is using it.
@@ -35,13 +37,14 @@ def lock_data_dir(root: str) -> Iterator[RealDisk]:
     # A broker rejects a new directory on a network file system. That check is not wanted for offline use.
     disk = RealDisk(root, may_be_remote=True)
     try:
-        disk.lock()
+        disk.lock(create=create)
     except BlockingIOError as error:
         raise ConfigError(
             f'"{root}" is in use by a running broker. Connect to that broker instead, or stop it first'
         ) from error
     except OSError as error:
-        raise StorageFailed(f'cannot use the data directory "{root}": {error.strerror}') from error
+        if create or not isinstance(error, FileNotFoundError):
+            raise StorageFailed(f'cannot use the data directory "{root}": {error.strerror}') from error
     try:
         yield disk
     finally:

@@ -88,7 +88,8 @@ def open_stopped_node(root: str) -> Iterator[StoppedNode]:
         ConfigError: ``root`` is not a data directory, or a broker is using it.
         DataDamaged, StorageFailed, Unsupported, OSError: The store cannot be opened.
     """
-    with lock_data_dir(root) as disk, ExitStack() as stack:
+    # A lock file that root created would lock the directory's owner out.
+    with lock_data_dir(root, create=False) as disk, ExitStack() as stack:
         pending_snapshot = find_pending_id(disk)
         log = OfflineLogReader(disk, pending_snapshot)
         try:

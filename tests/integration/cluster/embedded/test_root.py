@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,13 +18,15 @@ from tests.integration.cluster.embedded.queues import WAIT_S
 from tq import App, AsyncClient, Client
 from tq.auth import api_keys
 from tq.broker.doctor import check_node
+from tq.broker.offline.stopped_node import open_stopped_node
 from tq.cli.provisioning.file_owner import run_as_owner
 from tq.client.cluster_identity import Match, compare
 from tq.config import load
 from tq.errors import ConfigError, DiskFull
 from tq.net.embedded.directory import create_queue
 from tq.net.options import ConnectionOptions
-from tq.system import RealClock, RealRandom
+from tq.store.lmdb_store import LmdbStore
+from tq.system import RealClock, RealDisk, RealRandom
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
 
@@ -270,3 +272,15 @@ def test_root_maintains_a_queue_across_restarts(site):
     assert "intact" in tq(site, "doctor", "--deep", "--config", "node.toml", "--brokers", address).stdout
     with client, serve(site):
         assert client.get(task.id).state == "pending"
+
+
+@pytest.mark.parametrize("has_link", [False, True])
+def test_root_creates_no_lock_file_in_the_source_of_a_restore(site, stopped, has_link):
+    with closing(LmdbStore.open(RealDisk(str(stopped)), "store", RealClock())) as store:
+        store.checkpoint(5)
+    if has_link:
+        link(stopped / "lock", site / "target", OWNER)
+    before = set(site.rglob("*"))
+    with open_stopped_node(str(stopped)) as node:
+        assert node.last_entry.index == 5
+    assert set(site.rglob("*")) == before
