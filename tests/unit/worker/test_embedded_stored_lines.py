@@ -255,3 +255,15 @@ def test_line_break_cannot_forge_a_record(forged):
 
     with running(body, lambda: [console()]) as handle:
         assert handle.log() == ["comment: thanks", f"    {forged}"]
+
+
+def test_shortened_line_does_not_replace_a_redacted_one():
+    class Brief(logging.Formatter):
+        def format(self, record):
+            return record.getMessage()[:20]
+
+    def body() -> None:
+        log.error("password hunter2 was rejected", exc_info=ValueError("denied"))
+
+    with running(body, lambda: [console(formatter=Redacting), file(formatter=Brief)]) as handle:
+        assert handle.log() == ["password *** was rejected", "ValueError: denied"]

@@ -131,6 +131,8 @@ def _redact(context: AttemptContext, text: str, record: logging.LogRecord, other
         except Exception:  # noqa: BLE001, S112 - the formatter may need attributes that its handler's filters add
             continue
         if _find_shown_values(redacted, record) < _find_shown_values(text, record):
+            if not isinstance(record.msg, dict) and not _shows(text, record.getMessage()):
+                break  # Both have changed the message, so the other text may have the part that this one hides.
             if route.is_visible and not has_own_filters(route.entry):
                 return redacted
             _warn(context, FILTERED_REASON.format(type(route.writer).__name__))
@@ -140,13 +142,15 @@ def _redact(context: AttemptContext, text: str, record: logging.LogRecord, other
 
 def _find_shown_values(text: str, record: logging.LogRecord) -> set[int]:
     """Return the positions of the logged values that a text contains, either literally or quoted."""
-    return {
-        position
-        for position, value in enumerate(_list_logged_values(record))
+    return {position for position, value in enumerate(_list_logged_values(record)) if _shows(text, value)}
+
+
+def _shows(text: str, value: object) -> bool:
+    return any(
+        form in text
         for plain in (safe_str(value), safe_repr(value))
         for form in (plain, json.dumps(plain)[1:-1], json.dumps(plain, ensure_ascii=False)[1:-1])
-        if form in text
-    }
+    )
 
 
 def _list_logged_values(record: logging.LogRecord) -> list[object]:
