@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import anyio
 import attrs
 
 from tq.client.async_client import AsyncClient
+from tq.client.models import TaskInfo
 from tq.client.operations.workflows import WorkflowInfo
 from tq.client.whole_workflows import afind_workflow, count_unfinished
 from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
+from tq.web.overview import gather
 
 LOOKUP_TIMEOUT_S: Final = 3.0
 NESTING_MAX: Final = 16
@@ -39,6 +43,17 @@ async def load_buttons(client: AsyncClient, id: str) -> WorkflowButtons | None:
             outer_id = await _find_outermost_failed(client, workflow) if buttons.can_retry else None
             return attrs.evolve(buttons, outer_id=outer_id)
     return None
+
+
+async def find_outer_workflows(client: AsyncClient, tasks: Sequence[TaskInfo]) -> dict[str, TaskInfo]:
+    """Return the ``outer_id`` of each workflow that a retry of ``tasks`` would leave dead, with one of its tasks."""
+    found = await gather(*[partial(load_buttons, client, task.id) for task in tasks])
+    ids = {task.id for task in tasks}
+    return {
+        buttons.outer_id: task
+        for task, buttons in zip(tasks, found, strict=True)
+        if buttons and buttons.outer_id and buttons.outer_id not in ids
+    }
 
 
 def choose_buttons(workflow: WorkflowInfo) -> WorkflowButtons:

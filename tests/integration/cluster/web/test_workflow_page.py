@@ -68,6 +68,18 @@ def test_highlighted_action_resumes_a_nested_workflow(page: Page, tmp_path: Path
     assert [page.locator(part).count() for part in (".node.completed", ".first-cause", "button.main")] == [8, 0, 0]
 
 
+@pytest.mark.parametrize("task", [fetch, report_tasks.split, prepare], ids=lambda task: task.name)
+@pytest.mark.parametrize("path", ["/bulk/retry_tasks?state=dead&id_prefix=", "/selected/retry?id="])
+def test_confirmed_retry_resumes_a_nested_workflow(page: Page, tmp_path: Path, path: str, task: Any) -> None:
+    file = tmp_path / "rows"
+    id = run(prepare.task(str(file)).then(merge))
+    page.goto(path + app.client.list(state="dead", type=task.name).tasks[0].id)
+    file.touch()
+    page.locator("button.main").click()
+    page.locator(".said:not(.bad)").wait_for()
+    assert app.client.wait(id, 60).state == "completed"
+
+
 def test_tolerated_failure_is_not_the_cause(page: Page) -> None:
     tolerant = group([fetch.task("/tolerated")], failed="skip").then(merge)
     page.goto(f"/workflows/{run(group([tolerant, fetch.task('/fatal')]).then(merge))}")
