@@ -86,7 +86,9 @@ def get_backend_options(conf: Any, url: str) -> dict[str, Any]:
 
 def get_backend_url(conf: Any, url: str) -> str:
     """Return the result backend's ``url``, with the broker URL's CA if it may inherit that URL's API key."""
-    brokers, backend = get_broker_access(conf)[0], parse_url(url)[0]
+    (brokers, access), backend = get_broker_access(conf), parse_url(url)[0]
+    if access.get("ca_file") is not None:  # The file overrides the URL's CA, so the broker's client does not trust it.
+        return url
     if not brokers or not _is_same_cluster(brokers, backend) or parse_ca(backend) is not None:
         return url
     return url if (ca := parse_ca(brokers)) is None else f"{url}?ca={ca}"

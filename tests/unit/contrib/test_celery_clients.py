@@ -45,3 +45,10 @@ def test_celery_can_mask_a_url_with_several_brokers() -> None:
     app = Celery(backend=url, set_as_current=False)
     for masked in (maybe_sanitize_url(url), app.conf.humanize(), app.backend.as_uri()):
         assert ("broker2" in masked, "planted" in masked) == (True, False)
+
+
+def test_backend_does_not_inherit_a_ca_that_the_broker_overrides(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TQ_CA_FILE", "private.pem")
+    app = Celery(broker="tqs://:key@a?ca=system", backend="tqs://a", set_as_current=False)
+    app.conf.broker_use_ssl = {"ca_certs": "private.pem"}
+    assert app.backend.as_uri(include_password=True) == "tqs://a"
