@@ -157,7 +157,10 @@ def web(
         admin_key_path=_open_embedded_queue(brokers, has_visitor_key=access.get("api_key") is not None),
     )
     if parse_userinfo(brokers or "") and settings.visitor_key is None:
-        print_message("The API key in the broker address is not used. Each visitor signs in with their own key")
+        print_message(
+            "The API key in the broker address is not used. Each visitor signs in with their own key, or has full "
+            "access if the brokers require none. To apply one key to all anonymous visitors, pass --api-key-file"
+        )
     if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]
     elif listen:
