@@ -36,12 +36,14 @@ class EmbeddingState:
         requested_address: The queue of the latest ``App.embedded`` call that had a directory.
         selected_address: The value that embedded mode last gave to ``App.brokers``.
         worker_pid: The process in which the app's worker is running, or None. A forked child inherits no worker.
+        stopping_maps: The interrupted maps that still need the worker. ``asyncio.gather`` does not wait for them.
     """
 
     def __init__(self) -> None:
         self.requested_address: str | None = None
         self.selected_address: str | None = None
         self.worker_pid: int | None = None
+        self.stopping_maps: set[object] = set()
         self._wrappers_by_pid: dict[int, WrapperState] = {}  # A forked child must not inherit a lock that is held.
 
     @property

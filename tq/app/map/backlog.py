@@ -37,9 +37,14 @@ class Backlog:
     def select(self, state: str) -> list[str]:
         return [id for id, each in self.states.items() if each == state]
 
-    def wait(self, seconds: float) -> Effects[None]:
+    def find_continuing(self) -> Effects[list[str]]:
+        """Return the started tasks that wait for a worker or for other tasks, which will cause further calls."""
+        infos = yield from self._get([*self.select("pending"), *self.select("waiting")])
+        return [id for id, info in infos.items() if info is not None and _is_continuing(info)]
+
+    def wait(self, seconds: float, ids: list[str] | None = None) -> Effects[None]:
         """Wait until about half of the tasks have finished."""
-        ids = self.select("pending") or self.select("running") or [*self.states]
+        ids = ids or self.select("pending") or self.select("running") or [*self.states]
         if self._app.has_client_override:  # A test broker then skips time, and reports a wait that cannot end.
             yield client_call(self._app, Client.wait, ids[len(ids) // 2])
         else:
@@ -88,6 +93,12 @@ class Backlog:
     def _get(self, ids: Iterable[str]) -> Effects[dict[str, TaskInfo | None]]:
         ids = list(ids)
         return dict(zip(ids, (yield from client_call(self._app, Client._get_many, ids)) if ids else [], strict=True))
+
+
+def _is_continuing(info: TaskInfo) -> bool:
+    if info.durable_status is None:  # It may have returned a workflow, which may just have finished.
+        return info.state not in _QUEUED and info.started_at is not None
+    return info.durable_status in ("queued", "running", "waiting")
 
 
 def _to_outcome(id: str, info: TaskInfo | None) -> Outcome:

@@ -56,6 +56,7 @@ class InputEncoder:
                 if value is not None:
                     JSON_CODEC.encode({name: value}, hints)
                     self._sent_defaults[name] = value
+        self.ignored_defaults = task.definition.parameters.defaults.keys() - self._json_defaults.keys() - kwargs.keys()
 
     def hash(self, args: Arguments) -> bytes:
         bound, hints = self._bind(args)
@@ -85,20 +86,21 @@ class InputEncoder:
             return data
         named = self._json_defaults | json.loads(data)
         first = named.pop(self._definition.parameters.names[0], None)  # That parameter can be renamed.
-        return json.dumps([first, sorted(named.items()), sorted(set(_list_unset_fields(bound)))]).encode()
+        return json.dumps([first, sorted(named.items()), sorted(set(self._list_unset_fields(bound)))]).encode()
 
-
-def _list_unset_fields(root: object) -> Iterator[tuple[str, str]]:
-    """Yield the name and the JSON of each default in a Pydantic model, which the model's own JSON omits."""
-    seen: set[int] = set()
-    pending: list[Any] = [root]
-    for value in pending:
-        if value.__class__ in LEAVES or id(value) in seen:
-            continue
-        seen.add(id(value))
-        pending += children_of(value)
-        if LAYOUTS[value.__class__].is_model:
-            for name, field in type(value).model_fields.items():
-                if name not in value.model_fields_set:
-                    with suppress(InvalidRequest):
-                        yield name, json.dumps(identify_value(getattr(value, name, None), field.annotation).full)
+    def _list_unset_fields(self, root: object) -> Iterator[tuple[str, str]]:
+        """Yield the name and the JSON of each default in a Pydantic model, which the model's own JSON omits."""
+        seen: set[int] = set()
+        pending: list[Any] = [root]
+        for value in pending:
+            if value.__class__ in LEAVES or id(value) in seen:
+                continue
+            seen.add(id(value))
+            pending += children_of(value)
+            if LAYOUTS[value.__class__].is_model:
+                for name, field in type(value).model_fields.items():
+                    if name not in value.model_fields_set:
+                        try:
+                            yield name, json.dumps(identify_value(getattr(value, name, None), field.annotation).full)
+                        except InvalidRequest:
+                            self.ignored_defaults.add(f"{type(value).__name__}.{name}")

@@ -57,15 +57,17 @@ def flaky(text: str) -> str:
     return pay(text)
 
 
-async def amap():
-    async with app.embedded("queue", concurrency=SLOTS):
-        return await coroutine.amap(TEXTS, store="results/a.db")
+async def amap(is_held):
+    async with app.embedded("queue", concurrency=SLOTS, drain=0):
+        # At Ctrl-C, `gather` raises as soon as its other branch has ended.
+        other = asyncio.Event().wait() if is_held else asyncio.to_thread(int)
+        return (await asyncio.gather(coroutine.amap(TEXTS, store="results/a.db"), other))[0]
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
     if sys.argv[1] == "amap":
-        results = asyncio.run(amap())
+        results = asyncio.run(amap(os.path.exists("hold")))
     else:
         with nullcontext() if os.environ["TQ_BROKERS"] else app.embedded("queue", concurrency=SLOTS):
             results = globals()[sys.argv[1]].map(TEXTS, store="results/a.db")

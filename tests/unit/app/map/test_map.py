@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tq import App, Conflict, Fatal, InvalidRequest, InvalidState, RemoteError, TaskFailed, sleep, step
+from tq import App, Conflict, Fatal, InvalidRequest, InvalidState, RemoteError, TaskFailed, Workflow, sleep, step
 from tq.app.map import results_file
 from tq.app.map.backlog import Backlog
 from tq.app.map.results_file import ResultsFile
@@ -31,6 +31,7 @@ def pay(text: str, suffix: str = "") -> str:
 
 ask = app.task(name="ask")(pay)
 limited = app.task(name="limited", limits=[app.limit("model", rate="5/s")])(pay)
+ordered = app.task(name="ordered", order_key=lambda text: text[-1])(pay)
 
 
 @app.task
@@ -50,6 +51,16 @@ def agent(text: str) -> str:
     answer = step(pay)(text)
     sleep(3_600)
     return answer
+
+
+@app.durable_task
+def parent(text: str) -> str:
+    return slow.submit(text).result()
+
+
+@app.task
+def flow(text: str) -> Workflow[str]:
+    return slow.task(text)
 
 
 @app.task
@@ -105,7 +116,9 @@ def test_first_line_has_the_file_and_the_reused_count(broker, capsys, progress):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("task", [ask, slow, limited, batched, agent], ids=lambda task: task.definition.name)
+@pytest.mark.parametrize(
+    "task", [ask, slow, limited, batched, agent, parent, flow, ordered], ids=lambda task: task.definition.name
+)
 @pytest.mark.parametrize("place", [(ResultsFile, "add"), (ResultsFile, "finish"), (Backlog, "wait")], ids=str)
 def test_interrupt_stops_the_spending_and_repeats_nothing(broker, task, place, monkeypatch):
     method, calls = getattr(*place), itertools.count(1)
@@ -180,6 +193,15 @@ def test_invalid_call_runs_nothing(broker, call):
     with pytest.raises(InvalidRequest):
         call()
     assert (paid, os.listdir()) == ([], [])
+
+
+@pytest.mark.parametrize(("default", "is_reported"), [({"model": "a"}, False), ({"model": "a", "schema": int}, True)])
+def test_default_that_cannot_be_compared_is_reported(default, is_reported, caplog):
+    own = App(edition=2027)
+    task = own.task(name="task")(lambda text, settings=default: text)
+    with inline(own):
+        task.map(["a", "b"], store="a.db")
+    assert caplog.text.count("`settings`") == is_reported
 
 
 def test_task_cannot_map(broker):
