@@ -13,7 +13,7 @@ from tq.app.map.results_file import ResultsFile, Row
 from tq.client.models import TaskInfo
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, RemoteError, TqError, WaitTimeout
-from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_RESULT
 
 HOLD_S: Final = 3_600
 """The delay of a task that is about to be cancelled, and its grace period if it has started nevertheless."""
@@ -39,7 +39,7 @@ class Backlog:
 
     def find_continuing(self) -> Effects[list[str]]:
         """Return the started tasks that wait for a worker or for other tasks, which will cause further calls."""
-        infos = yield from self._get([*self.select("pending"), *self.select("waiting")])
+        infos = yield from self._get([*self.select("pending"), *self.select("waiting")], PART_HISTORY)
         return [id for id, info in infos.items() if info is not None and _is_continuing(info)]
 
     def wait(self, seconds: float, ids: list[str] | None = None) -> Effects[None]:
@@ -73,9 +73,9 @@ class Backlog:
             yield from self._read_states()
 
     def cancel_queued(self) -> Effects[list[str]]:
-        """Cancel the tasks that have no work to lose, and return their IDs. A task with stored steps continues."""
-        infos = yield from self._get(id for id, state in self.states.items() if state in _QUEUED)
-        ids = [id for id, info in infos.items() if info is not None and info.durable_status is None]
+        """Cancel the tasks that have no work to lose, and return their IDs."""
+        infos = yield from self._get((id for id, state in self.states.items() if state in _QUEUED), PART_HISTORY)
+        ids = [id for id, info in infos.items() if info is not None and not _has_progress(info)]
         if ids:
             # A cancellation would interrupt a task that has just started, whereas postponing it fails harmlessly.
             yield client_call(self._app, Client._try_postpone, ids, HOLD_S)
@@ -90,15 +90,20 @@ class Backlog:
         if ids := [*self.states]:
             self.states = dict(zip(ids, (yield from client_call(self._app, Client.states, ids)), strict=True))
 
-    def _get(self, ids: Iterable[str]) -> Effects[dict[str, TaskInfo | None]]:
+    def _get(self, ids: Iterable[str], parts: int = PART_RESULT) -> Effects[dict[str, TaskInfo | None]]:
         ids = list(ids)
-        return dict(zip(ids, (yield from client_call(self._app, Client._get_many, ids)) if ids else [], strict=True))
+        infos = (yield from client_call(self._app, Client._get_many, ids, parts)) if ids else []
+        return dict(zip(ids, infos, strict=True))
+
+
+def _has_progress(info: TaskInfo) -> bool:
+    """Return whether a task has stored steps, or has returned a workflow."""
+    return info.durable_status is not None or any(attempt.outcome == "followed" for attempt in info.history)
 
 
 def _is_continuing(info: TaskInfo) -> bool:
-    if info.durable_status is None:  # It may have returned a workflow, which may just have finished.
-        return info.state not in _QUEUED and info.started_at is not None
-    return info.durable_status in ("queued", "running", "waiting")
+    is_dormant = info.durable_status in ("sleeping", "approval", "paused")
+    return info.ended or (_has_progress(info) and not is_dormant)  # An ended task must still be collected.
 
 
 def _to_outcome(id: str, info: TaskInfo | None) -> Outcome:

@@ -11,18 +11,17 @@ from tq.client.ids import to_bytes
 from tq.client.models import TaskInfo
 from tq.client.operations.base import BaseOperations
 from tq.errors import InvalidState, NotFound, Unsupported
-from tq.model.enums import PART_RESULT
 from tq.protocol import messages as m
 
 IN_FLIGHT_MAX: Final = 200
 
 
 class PipelinedOperations(BaseOperations):
-    def _get_many(self, ids: Sequence[str]) -> Operation[list[TaskInfo | None]]:
-        """Return each task with its result, or None if it does not exist."""
+    def _get_many(self, ids: Sequence[str], parts: int) -> Operation[list[TaskInfo | None]]:
+        """Return each task, or None if it does not exist."""
         raw_ids = [to_bytes("ids", id) for id in ids]
         replies = yield from self._request_each(
-            raw_ids, lambda rid, id: m.GetTask(rid, id, PART_RESULT, self.read_index(), False), m.GetReply
+            raw_ids, lambda rid, id: m.GetTask(rid, id, parts, self.read_index(), False), m.GetReply
         )
         return [None if reply is None else decode.task_info(reply.task, reply.index) for reply in replies]
 
