@@ -158,8 +158,8 @@ def web(
     )
     if parse_userinfo(brokers or "") and settings.visitor_key is None:
         print_message(
-            "The API key in the broker address is not used. Each visitor signs in with their own key, or has full "
-            "access if the brokers require none. To apply one key to all anonymous visitors, pass --api-key-file"
+            "The API key in the broker address is not used. Each visitor signs in with their own key. To apply one "
+            "key to all anonymous visitors, pass --api-key-file"
         )
     if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]

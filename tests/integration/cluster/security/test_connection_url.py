@@ -244,3 +244,15 @@ def test_web_server_does_not_lend_its_key(secured: Secured, sandbox: Sandbox, fo
         channel.unary_unary("/tq.v1.Tq/ListQueues")(b"", timeout=60, wait_for_ready=True)
     assert caught.value.code() == grpc.StatusCode.UNAUTHENTICATED
     assert secured.key[-20:] not in web.process.log.read_text()
+
+
+def test_key_in_the_address_closes_the_web_server_of_an_open_broker(sandbox: Sandbox) -> None:
+    broker = sandbox.broker()
+    broker.start_ready()
+    with Client(broker.address) as client:
+        key = client.create_key("viewer", "viewer").key
+    web = WebServer(sandbox, f"tq://:{key}@{broker.address}")
+    web.start()
+    assert web.request("GET", "/keys").status == 401
+    assert web.request("GET", "//login").status == 200
+    assert web.request("GET", "/queues", Authorization=f"Bearer {key}").status == 200
