@@ -154,7 +154,7 @@ def test_single_node_with_tls(empty: Machines) -> None:
 
 
 def test_manual_commands_create_a_cluster(empty: Machines) -> None:
-    empty.run("scp -r broker1:cluster/$HOSTNAME /etc/tq", *HOSTS)
+    empty.run("scp -r broker1:cluster/$HOSTNAME /etc/tq; chmod 700 /etc/tq", *HOSTS)  # As with umask 077.
     for _intro, script in blocks("Manual installation")[1:]:
         empty.run(script, *HOSTS)
     empty.run("tq submit --type echo")
