@@ -231,6 +231,8 @@ class AdminHandlers:
                     node["warnings"] = (
                         legacy_text.find_public_warnings(node["warnings"] or ()) if public is None else public
                     )
+                    if levels := node.get("warning_levels"):  # The public warnings come first.
+                        node["warning_levels"] = levels[: len(node["warnings"] or ())]
             return m.ClusterStatusReply(rid, dict(status))
 
         self._status.collect_cluster_status(make_responder(requester, rid, reply))
