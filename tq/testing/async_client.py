@@ -112,6 +112,9 @@ class SimulatedAsyncClient(AsyncClient):
         self._driver = SimulatedAsyncDriver(sync_driver)  # type: ignore[assignment]  # It has the same interface.
         self._run = self._driver.run
 
+    def _check_may_run_tasks(self) -> None:
+        """A simulated queue never belongs to another user."""
+
     async def close(self) -> None:
         self._sync_driver.close()
         await anyio.lowlevel.checkpoint()
