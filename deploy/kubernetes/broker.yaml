@@ -1,6 +1,6 @@
 # Three brokers, and the updater that replaces their pods.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 33bc241f3662cfd4).
+# Generated from deploy/helm/tq by `make manifests` (checksum 2bb01f7b6f0cfc35).
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

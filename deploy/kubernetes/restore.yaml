@@ -1,6 +1,6 @@
 # A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 6ec44d4e4bbb2711).
+# Generated from deploy/helm/tq by `make manifests` (checksum 76f421037f1f5809).
 ---
 apiVersion: v1
 kind: Pod

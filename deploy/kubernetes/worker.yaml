@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 7fe0f00fbb4e59bf).
+# Generated from deploy/helm/tq by `make manifests` (checksum c423c9399585a419).
 ---
 apiVersion: apps/v1
 kind: Deployment
