@@ -193,15 +193,16 @@ def test_what_the_application_drops_or_masks_is_not_kept(run: Run, setup: str) -
         ("", True),
         ("console()", True),
         ("console(); file(formatter=logging.Formatter('%(name)s %(message)s'))", True),
-        ("file(formatter=logging.Formatter('%(message)s %(dsn)s'))", True),
-        ("file()", False),
+        ("file(filter=Mask(), formatter=logging.Formatter('%(message)s %(dsn)s'))", True),
+        ("file()", True),
+        ("file(); log.addFilter(Mask())", False),
         ("file(filter=Mask())", False),
         ("file(formatter=MaskingFormatter())", False),
-        ("queued(file())", False),
+        ("queued(file())", True),
         ("console(formatter=logging.Formatter('%(name)s %(message)s')); file(filter=Mask())", False),
     ],
 )
-def test_extra_field_is_kept_only_if_the_applications_log_shows_it(run: Run, setup: str, is_kept: bool) -> None:
+def test_extra_field_does_not_bypass_redaction(run: Run, setup: str, is_kept: bool) -> None:
     kept = run(setup, "log.info('card SECRET', extra={'dsn': 'opensesame'})").kept
     assert ("card" in kept, "opensesame" in kept) == (True, is_kept)
 

@@ -179,7 +179,7 @@ def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any
             return
         values = _finish_log_call(log_call, record, original)
         if values is not None and not is_isolated and logger not in _loggers_excluded_from_errors:
-            WorkerCallbacks.keep_for_error(_without_unwritten_fields(values, log_call))
+            WorkerCallbacks.keep_for_error(_without_unwritten_fields(values, log_call, logger))
 
     return call
 
@@ -261,17 +261,26 @@ def _choose_console_values(
     return console.tq_format_values or {**values, FORMATTED: console.text}
 
 
-def _without_unwritten_fields(values: Values, log_call: _LogCall) -> Values:
-    """Remove the ``extra`` fields that the application's formats omit, because no formatter could redact those."""
+def _without_unwritten_fields(values: Values, log_call: _LogCall, logger: logging.Logger) -> Values:
+    """Remove the ``extra`` fields that the application's formats omit, if it has code that may redact lines."""
     console = log_call.console
     if FORMATTED in values or isinstance(log_call.record.msg, Line) or (console and console.tq_format_values):
         return values
     written = [each for each in (console, *log_call.non_console) if each is not None and each.text is not None]
+    if not written or not any(map(_may_redact, [logger, *(each.handler for each in written)])):
+        return values
     return {
         name: value
         for name, value in values.items()
-        if not written or name in RECORD_FIELDS or any(each.shows(name, value) for each in written)
+        if name in RECORD_FIELDS or any(each.shows(name, value) for each in written)
     }
+
+
+def _may_redact(owner: logging.Logger | logging.Handler) -> bool:
+    has_own_format = isinstance(owner, logging.Handler) and (
+        type(owner.formatter) not in (type(None), logging.Formatter) or type(owner).format is not logging.Handler.format
+    )
+    return has_own_format or any(not type(each).__module__.startswith("tq.") for each in owner.filters)
 
 
 def _is_keepable(log_call: _LogCall) -> bool:
