@@ -26,7 +26,8 @@ BY_NAME = re.compile(
 
 
 def test_nothing_installs_tq_by_name() -> None:
-    files = {*texts(), *ROOT.glob("tq/web/templates/*")} - {Path(__file__)}
+    exempt = {Path(__file__), ROOT / "tests/system/deploy/test_install_upgrades.py"}  # Its pip has no index.
+    files = {*texts(), *ROOT.glob("tq/web/templates/*")} - exempt
     matches = [
         f"{file.relative_to(ROOT)}: {match[0]}"
         for file in sorted(files)

@@ -97,6 +97,7 @@ def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old) -
             (
                 "oldest_ready_age",
                 "ready_types",
+                "more",
                 "blocked",
                 "oldest_blocked_id",
                 "oldest_blocked_age",

@@ -1,6 +1,7 @@
 """``store_log=True`` with each executor, in ``tq worker`` and in an embedded worker."""
 
 import html
+import re
 from urllib.request import urlopen
 
 import flask
@@ -100,7 +101,7 @@ def test_both_web_uis_show_lines_as_text_and_the_values_omit_them(app, sandbox, 
 
     for page in fetch_pages(plain):
         assert label not in page
-        assert "\n".join(plain.log()) in html.unescape(page)
+        assert "\n".join(plain.log()) in html.unescape(re.sub("<[^>]*>", "", page))
     for page in fetch_pages(encrypted):
         assert encrypted.id in page
         assert f"{label}-first" not in html.unescape(page)
