@@ -6,12 +6,14 @@ exist:
 - ``pysyncobj.syncobj.createJournal`` is replaced while the constructor runs. There is no other way to supply a journal.
 - ``pysyncobj.syncobj.createPoller`` is replaced likewise. The library has no sockets here, and its poller would call
   ``select`` without any at each tick, which Windows rejects. ``tq.testing`` runs this code there.
-- ``pysyncobj.syncobj.monotonicTime`` is replaced with the node's clock during each call and then restored, so other
-  users of the library in this process are unaffected. The clock does not advance during a call, so the library's time
-  budgets never interrupt its work.
+- ``pysyncobj.syncobj.monotonicTime`` is replaced with the node's clock during construction, ticks and messages. The
+  clock does not advance during a call, so the library's time budgets never interrupt its work.
 - ``_SyncObj__raftLastApplied`` is set once after construction, because the library assumes that nothing has been
   applied.
 - ``_applyCommand`` queues a proposal unchanged. The public API would pickle a method call.
+
+The first three are module globals. Each is restored after the call, but another thread that uses PySyncObj meanwhile
+sees the replacement.
 
 No protocol method is overridden. Upgrades of the library are manual: change ``VERSION`` and the file hash in the tests
 only after the tests and the simulation have passed with the new version.
