@@ -1,0 +1,1 @@
+"""API keys, their restrictions and the audit log. Start with ``keyring.py``."""

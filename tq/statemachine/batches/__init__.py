@@ -1,0 +1,1 @@
+"""Batch tasks, of which a worker runs several in one call. Start with ``gather.py``."""

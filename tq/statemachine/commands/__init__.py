@@ -1,4 +1,4 @@
-"""The commands of the replicated log, and their responses.
+"""The commands of the replicated log, and their responses. Start with ``base.py``.
 
 An entry is the CBOR array ``[format, time_ms, [command, ...]]``. A command is an array of its ``Op`` number followed by
 its fields in order. The entry's format is the lowest that supports all its commands (``format_version.py``).

@@ -1,0 +1,1 @@
+"""Queue settings, task counters, and the numbers that stand for names. Start with ``queue_settings.py``."""

@@ -1,0 +1,1 @@
+"""Schedules, which submit tasks at recurring times. Start with ``crons.py``."""

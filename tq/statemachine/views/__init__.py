@@ -1,0 +1,1 @@
+"""Read-only views of the state, such as task listings and explanations. Start with ``queries.py``."""
