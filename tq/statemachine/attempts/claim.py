@@ -66,20 +66,14 @@ def claim(ctx: ApplyContext, command: Claim) -> list[Grant] | TqError:
 
 
 def claim_ahead(ctx: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError:
-    """Lease up to ``command.max_n`` tasks to a worker that can start only ``command.slots`` of them now.
-
-    The other tasks are prefetched, which means that they wait at the worker.
-    """
+    """Lease up to ``max_n`` tasks to a worker that can start only ``slots`` of them now. The rest wait there."""
     return _claim(ctx, command, command.slots)
 
 
 def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqError:
     """Lease pending tasks to a worker session, and return one grant per task.
 
-    ``slots`` is how many tasks the worker can start now. Any further tasks are prefetched. ``command.seq`` makes the
-    claim idempotent: a repeat returns the same grants, and an older claim gets nothing.
-
-    Tasks are granted in batches until the claim is full or nothing is left.
+    ``slots`` is how many tasks the worker can start now. Any further tasks must be safe to prefetch.
     """
     session = ctx.sessions.get(command.session)
     if session is None:
@@ -157,14 +151,8 @@ def _grant_batch(
 ) -> bool:
     """Select up to ``max_count`` more tasks, lease them to the worker session, and add them to ``response``.
 
-    Paused queues and queues at their rate or concurrency limit are skipped.
-
     A queue's ``wait_max`` setting prevents starvation: an overdue task periodically starts ahead of higher priorities
     ("priority aging"). While a task is overdue, a batch holds only one task, so that aging is decided for each grant.
-
-    Args:
-        seq: The claim's number within the session.
-        slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
         Whether another batch might find more tasks. That is so if this batch was full, or if it met a task with a
@@ -280,7 +268,6 @@ def _merge_lanes(
     while heap and len(selected) < max_count:
         _, rank, _, lane_key, first_tasks = heapq.heappop(heap)
         queue, _lane = keys.READY_PAIR.unpack(lane_key)
-        # This holds how many more tasks each queue's limits allow. It is empty if no queue is limited.
         if queue_capacity:
             if not queue_capacity[queue]:
                 continue
@@ -325,8 +312,7 @@ class _ClaimResponse:
     def count_bytes(self) -> int:
         """Return an upper bound on the size of the task specs and checkpoints in the response so far.
 
-        A grant is the list of fields that hands one task to the worker. Only the grants that were added since the last
-        call are measured. A grant that has a checkpoint field is assumed to hold a checkpoint of the maximum size.
+        A grant that has a checkpoint field is assumed to hold a checkpoint of the maximum size.
         """
         for grant in self.grants[self._counted_grants :]:
             self._bytes += len(grant[GRANT_SPEC])
@@ -358,9 +344,7 @@ def _grant_rows(
     If it lies before ``last_position``, ``ready_rows`` is outdated. The loop then stops, and the caller selects again.
 
     Args:
-        seq: The claim's number within the session, which is stored so that a repeated claim gets the same tasks.
         last_position: The position in READY up to which ``ready_rows`` contains every candidate.
-        slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
         Whether a limit may have changed READY, and the claim can continue.
@@ -515,8 +499,6 @@ def _parse_header_class(prefix: bytes, id: bytes, *, allows_timers: bool) -> Hea
 
     Tasks with the same ``prefix`` have the same flags, priority, queue and type, and share one ``HeaderClass``. That
     object provides the new prefix to write when such a task starts, which has the state RUNNING instead of PENDING.
-
-    A task with options such as a deadline must be started individually, so it has no ``HeaderClass``.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _PENDING:
@@ -533,16 +515,14 @@ def _needs_built_grant(ctx: ApplyContext, ready_key: bytes, raw: bytes) -> bool:
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
-    """Split a READY key into the lane key and the task's position."""
     return key[keys.READY_KEY_LANE], key[keys.READY_KEY_POSITION]
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int, *, may_be_limited: bool) -> list[bytes]:
     """Return the leading task IDs that may be sent to a worker with ``slots`` free slots.
 
-    Tasks beyond the free slots are prefetched, which means that they wait at the worker before they start. Some tasks
-    must start promptly, such as those with a deadline or a per-key rate limit. The list is cut before the first such
-    task that would have to wait.
+    The list ends before the first task that would have to wait at the worker but must start promptly, such as one with
+    a deadline or a per-key rate limit.
     """
     for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id], may_be_limited=may_be_limited):

@@ -80,7 +80,6 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
     session, random_bits = command.session, command.draw
     ids: list[bytes] = [item[ITEM_ID] for item in items]
     outcomes = {item[ITEM_OUTCOME] for item in items}
-    # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
         # A result that expires before its task needs a timer, which only the general path sets.
@@ -157,7 +156,6 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportStatus]:
             completed_ids, fences = start_event_run(_COMPLETED_EVENT, header_class.queue, header_class.type)
         completed_ids.append(id)
         fences.append(fence)
-        # Report that the lease has ended.
         released.append((id, fence))
         completions_by_session[holder] = completions_by_session.get(holder, 0) + 1
         responses.append(_APPLIED)
@@ -197,9 +195,6 @@ def _parse_header_class(ctx: ApplyContext, prefix: bytes, *, allows_timers: bool
 
     ``prefix`` is the start of the task's packed record, with its state, flags, priority, queue and type. Tasks with the
     same prefix share the result, which includes the new prefix with the state COMPLETED.
-
-    A task must be handled individually if it is not running, has special options or another record version, is in a
-    queue with its own retention period, or triggers a completion hook.
     """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _RUNNING or (flags & _GENERAL_PATH_FLAGS and not allows_timers) or version != RECORD_VERSION:
@@ -217,13 +212,7 @@ def _parse_header_class(ctx: ApplyContext, prefix: bytes, *, allows_timers: bool
 def _report_one(
     ctx: ApplyContext, session: bytes, item: OutcomeItem, random_bits: int, item_index: int
 ) -> ReportStatus:
-    """Apply one outcome that a worker reported, and return APPLIED, ALREADY or STALE.
-
-    The outcome is applied if the task is still running under the item's fencing token. Otherwise the response is
-    ALREADY if the report repeats the outcome that was recorded for that attempt, and STALE if it does not.
-
-    ``random_bits`` and ``item_index`` determine the jitter of a retry's backoff.
-    """
+    """Apply one outcome that a worker reported, and return APPLIED, ALREADY or STALE."""
     task, fence, outcome = load(ctx, item.id), item.fence, _OUTCOME_BY_CODE[item.kind]
     if task is None:
         return stale_status(None)
@@ -374,9 +363,7 @@ def _follow(ctx: ApplyContext, task: Task, follow: FollowBody, random_bits: int,
 def _suspend(ctx: ApplyContext, task: Task, wait: WaitBody, random_bits: int, item_index: int) -> None:
     """Suspend a durable task that reported a WAIT outcome.
 
-    The attempt fails instead if it made no progress and the task has no attempts left. It also fails if waiting would
-    deadlock, and is then not retried, because the next attempt would do the same (FUTILE). ``random_bits`` and
-    ``item_index`` determine the jitter of a retry's backoff.
+    A deadlock is not retried, because the next attempt would do the same (FUTILE).
     """
     deadlock_error = suspend.validate(ctx, task, wait)
     if deadlock_error is not None:
@@ -436,7 +423,6 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None, *, delay_ms:
         # The attempt does not count, so its start must not count toward the queue's or the key's rate limit either.
         if ctx.queue_settings.limited:
             queue_limits.refund_rate(ctx, task.queue)
-        # The task has a per-key limit.
         if task.flags & t.LIMITED:
             key_limits.refund_rate(ctx, task)
         # A task that the worker never started returns to its previous place in the queue.
@@ -453,10 +439,7 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None, *, delay_ms:
 
 
 def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item_index: int) -> None:
-    """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure.
-
-    ``random_bits`` and ``item_index`` determine the jitter of the backoff after such a failure.
-    """
+    """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure."""
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
         error = stored_text.BrokerError("TooManySnoozes", stored_text.TOO_MANY_SNOOZES(count=str(limits.SNOOZES_MAX)))
         fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)
