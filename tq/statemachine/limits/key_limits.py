@@ -92,9 +92,7 @@ def limit_id(kind: bytes, queue: int, key: str) -> bytes:
 def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
     """Return the IDs of the limits for a new task's order key, concurrency key and rate key.
 
-    ``spec.concurrency_key`` and ``spec.rate_key`` are ``(key, limit value)`` pairs, and only the key determines the ID.
-    The result also has a field for the task's place among the tasks with the same order key. That field stays
-    ``NO_POSITION`` until the task first becomes pending.
+    The task's place among those with the same order key stays ``NO_POSITION`` until it first becomes pending.
     """
     return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
@@ -161,7 +159,6 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     if not was_present:
         raise AssertionError(f"the ready index has no row {(lane_key + position).hex()}")
-    # Subtract one from the in-memory count of claimable tasks with this queue and type.
     _queue, lane = queue_lane = keys.READY_PAIR.unpack(lane_key)
     ctx.ready_index.remove(queue_lane, 1)
     if lane & NEEDS_LIMITS:
@@ -208,12 +205,7 @@ def _enqueue_first_time(
 ) -> tuple[KeyLimitIds, int]:
     """Queue a task with key limits for the first time since its submission or manual retry.
 
-    Tasks with the same order key run one at a time, so the task is ORDER_BLOCKED if an earlier one has not finished.
-    Otherwise it is queued under its concurrency and rate keys. ``lane_key`` and ``position`` form the key that it gets
-    in the READY table once it is claimable.
-
-    Returns the limit IDs, which now include the task's place in the order of its order key, and its status: READY,
-    BLOCKED_HEAD, BEHIND_HEAD or ORDER_BLOCKED.
+    Returns the limit IDs, which now include the task's position under its order key, and its ``limit_status``.
     """
     order_position = keys.POSITION.pack(*ctx.next_position())
     limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, order_position, limit_ids.named)
@@ -243,10 +235,7 @@ def has_order_turn(txn: ReadTxn, task: Task) -> bool:
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task that is no longer pending from READY and from its subqueue.
-
-    ``is_granted`` means that the task is starting, so it uses up capacity of its limits.
-    """
+    """Remove a task that is no longer pending from READY and from its subqueue."""
     status, task.limit_status = task.limit_status, 0
     if status == ORDER_BLOCKED:  # The task was still waiting for its order key, so it is in neither place.
         return
@@ -295,7 +284,6 @@ def leave_subqueue(
     # `slots` is the ID of the concurrency limit, which lists the running tasks that hold its slots.
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
-    # The next task of the same priority becomes the head. It is claimable unless one of its limits blocks it.
     same_priority = subqueue + position[keys.POSITION_PRIORITY]
     next_row = txn.first(Table.KEYS, same_priority, keys.prefix_end(same_priority) or b"")
     if next_row is not None:
@@ -341,8 +329,7 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
 def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
     """Release the order key of a finished task, and unblock the next task with that key.
 
-    Tasks with the same order key run one at a time. The next task now joins the line for its concurrency key and rate
-    key, where it may have to wait again.
+    The next task joins its subqueue, where it may have to wait again.
     """
     if limit_ids.order == NO_LIMIT:
         return
@@ -456,7 +443,6 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     A task that sorts before the head displaces it.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
-    # A task with neither a concurrency key nor a rate key needs no subqueue.
     if not task_limits:
         add_to_ready(ctx, id, lane_key, position)
         return READY
@@ -598,17 +584,11 @@ def _load_any(ctx: ApplyContext, id: bytes) -> Limit:
 
 
 def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[Limit]:
-    """Return the keyed limits that can block a task."""
     return [ctx.key_limits.get(id) or _load_any(ctx, id) for id in limit_ids.counted_ids]
 
 
 def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
-    """Charge ``count`` task starts to a concurrency limit or rate limit. A negative count gives capacity back.
-
-    A concurrency limit counts its running tasks. A rate limit instead moves the timestamp (``moment_ns``) from which it
-    computes how many more tasks may start. If the limit gains or runs out of capacity, its waiting tasks are unblocked
-    or blocked.
-    """
+    """Charge ``count`` task starts to a concurrency limit or rate limit. A negative count gives capacity back."""
     had_capacity = limit.is_open(ctx.time_ms)
     if not limit.is_rate:
         limit.running += count
@@ -620,10 +600,7 @@ def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
 
 
 def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
-    """Set the concurrency or rate that a submission specified for a key, which overrides the queue's setting.
-
-    Waiting tasks are blocked or unblocked if that changes whether the key has capacity.
-    """
+    """Set the concurrency or rate that a submission specified for a key, which overrides the queue's setting."""
     if (limit.concurrency, limit.rate) != (concurrency, rate):
         was_open = limit.is_open(ctx.time_ms)
         limit.concurrency, limit.rate = concurrency, rate
@@ -642,11 +619,7 @@ def _adjust_to_new_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
 
 
 def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
-    """Finish a change to a concurrency or rate limit. ``was_open`` is whether the limit had capacity before the change.
-
-    The time of use is recorded, because limits are deleted when they have been idle for long. If tasks wait for the
-    limit (``head_count``) and it has just gained or run out of capacity, those tasks are unblocked or blocked.
-    """
+    """Record a limit's use, which postpones its deletion, and move its heads if it has opened or closed."""
     limit.used_ms = ctx.time_ms
     if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
         reevaluate_heads(ctx, limit)
@@ -789,10 +762,7 @@ def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
 
 
 def _set_status(ctx: ApplyContext, id: bytes, status: int, raw: bytes | None = None) -> None:
-    """Record in a pending task's header whether it is claimable (READY) or what blocks it, such as BLOCKED_HEAD.
-
-    ``raw`` is the packed header, if the caller has already read it.
-    """
+    """Record in a pending task's header whether it is claimable (READY) or what blocks it, such as BLOCKED_HEAD."""
     if raw is None:
         raw = _read_header(ctx, id)
     if t.state_value_of(raw) != status:
