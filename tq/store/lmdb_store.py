@@ -453,9 +453,7 @@ class LmdbStore:
             wanted_bytes //= 2
 
     def _resize(self, map_bytes: int) -> None:
-        """Set the size of the memory map. LMDB allows that only with no open transaction, so all of them are aborted
-        first.
-        """
+        """Abort all transactions, as LMDB requires, and set the size of the memory map."""
         self._abort_copies()
         self._inner.abort()
         try:
@@ -472,9 +470,7 @@ class LmdbStore:
             self._open_copies.pop().abort()
 
     def _clear_stale_readers(self) -> None:
-        """Periodically release the reader slots of killed processes, which would otherwise prevent pages from being
-        reused.
-        """
+        """Periodically release the reader slots of killed processes, which would keep pages from being reused."""
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_reader_check_ms:
             self._next_reader_check_ms = now_ms + READER_CHECK_MS

@@ -71,10 +71,7 @@ class _Rows:
         return self.key_order
 
     def copy_checkpoint(self) -> dict[bytes, bytes]:
-        """Return a copy of the rows as of the last checkpoint.
-
-        ``undo`` maps each key that has changed since then to its old value. None means that the key did not exist.
-        """
+        """Return a copy of the rows as of the last checkpoint."""
         rows = dict(self.data)
         for key, value in self.undo.items():
             if value is None:
@@ -84,10 +81,7 @@ class _Rows:
         return rows
 
     def rollback(self) -> None:
-        """Restore the rows of the last checkpoint.
-
-        ``undo`` maps each key that has changed since then to its old value. None means that the key did not exist.
-        """
+        """Restore the rows of the last checkpoint."""
         for key, value in self.undo.items():
             old = self.data.get(key)
             if value is None:
@@ -100,20 +94,14 @@ class _Rows:
         self.undo.clear()
 
     def insert(self, key: bytes) -> None:
-        """Record that a new key belongs in the sorted key list, which is updated lazily. The caller stores the value.
-
-        A key whose removal from the list is still pending only needs that removal cancelled.
-        """
+        """Record that a new key belongs in the sorted key list, which is updated lazily. The caller stores the value."""
         if key in self.removed_keys:
             self.removed_keys.remove(key)
         else:
             self.added_keys.add(key)
 
     def remove(self, key: bytes) -> None:
-        """Delete a row, and record that its key must leave the sorted key list, which is updated lazily.
-
-        A key whose addition to the list is still pending only needs that addition cancelled.
-        """
+        """Delete a row, and record that its key must leave the sorted key list, which is updated lazily."""
         del self.data[key]
         if key in self.added_keys:
             self.added_keys.remove(key)
@@ -135,16 +123,12 @@ class _MemoryReads:
         self._tables = tables
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """Return a row's value, or None if there is no such row. An empty key raises BadKey, as it does in the LMDB
-        store.
-        """
         value = self._tables[table].data.get(key)
         if value is None and not key:
             raise BadKey(table, key)
         return value
 
     def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Return the values of the keys that exist. An empty key raises BadKey, as it does in the LMDB store."""
         data = self._tables[table].data
         rows = {}
         for key in keys:
@@ -156,7 +140,6 @@ class _MemoryReads:
         return rows
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
-        """Return the first (key, value) with ``start <= key < stop``, or None."""
         rows = self._tables[table]
         order = rows.sorted_keys()
         position = order.bisect_left(start)
@@ -166,9 +149,6 @@ class _MemoryReads:
         return (key, rows.data[key]) if key < stop else None
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop=None`` means no upper
-        limit.
-        """
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()
@@ -177,9 +157,6 @@ class _MemoryReads:
         return [(key, data[key]) for key in order.islice(begin, end)] if begin < end else []
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop=None`` means no upper
-        limit.
-        """
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()
@@ -243,7 +220,6 @@ class MemoryTxn(_MemoryReads):
         return sum([self.delete(table, key) for key in keys])
 
     def _count_put(self) -> None:
-        """Count a write toward the injected capacity limit, and raise StoreFull once it is reached."""
         assert self.puts_until_full is not None
         if self.puts_until_full == 0:
             raise StoreFull
@@ -352,7 +328,7 @@ class MemoryStore:
     def __init__(self, crash_point: Callable[[], None] | None = None) -> None:
         self._tables = [_Rows() for _ in Table]
         self._txn = MemoryTxn(self._tables)
-        self._crash_point = crash_point  # Called before and after a checkpoint, where a test may simulate a power loss.
+        self._crash_point = crash_point
         self._checkpointed_index = self._committed_index = 0
         self._unsynced_undo: list[dict[bytes, bytes | None]] | None = None  # The undo logs of an unsynced commit.
         self._checkpoints = 0
@@ -447,9 +423,7 @@ class MemoryStore:
         self._txn.dirty_bytes = 0
 
     def grow(self) -> None:
-        """Remove the capacity limit that a test injected. Like growing an LMDB store, this aborts copies in
-        progress.
-        """
+        """Remove the capacity limit that a test injected. As with LMDB, this aborts copies in progress."""
         self._check_open()
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
@@ -480,9 +454,7 @@ class MemoryStore:
         return MemoryIntake()
 
     def adopt(self, intake: StoreIntake) -> Callable[[], None]:
-        """Replace the store's state with the fully received snapshot in ``intake``. Tests can crash just before or
-        after.
-        """
+        """Replace the store's state with the snapshot in ``intake``. Tests can crash just before or after."""
         assert isinstance(intake, MemoryIntake)
         if intake.state is None:
             raise AssertionError("the snapshot must be finished before it is installed")
@@ -500,7 +472,6 @@ class MemoryStore:
         return intake.drop
 
     def _abort_all_copies(self) -> None:
-        """Abort all snapshot copies in progress, so that their next read raises CopyAborted."""
         for copy in self._open_copies:
             copy.is_aborted = True
         self._aborted_copy_count += len(self._open_copies)
