@@ -122,7 +122,6 @@ class Schedule:
 
     @property
     def id(self) -> bytes:
-        """The ID under which the schedule is stored, which is derived from its name."""
         return keys.cron_id(self.name)
 
     @property
@@ -187,7 +186,6 @@ def iter_names(txn: ReadTxn) -> Iterator[str]:
 
 
 def _unpack(raw: bytes) -> Schedule:
-    """Decode a stored schedule."""
     name, plan, *rest = cbor.loads(raw)
     return Schedule(name, ScheduleSpec(**plan), *rest)
 
@@ -204,7 +202,6 @@ def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> No
 
 
 def _update_timer(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule | None) -> None:
-    """Replace the timer of a schedule's ``previous`` version with that of the new one. Either version can be None."""
     old_key, new_key = [
         None if version is None or version.timer_ms is None else keys.timer(Timer.CRON, version.timer_ms, version.id)
         for version in (previous, schedule)
@@ -219,7 +216,6 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
     """Change the stored number of schedules, and return the new number."""
     count = keys.unpack_u64(ctx.txn.get(Table.KEYS, keys.CRONS)) + delta
     if delta:
-        # This flag reports that the current log entry has added or removed a schedule.
         ctx.crons_changed = True
         ctx.txn.put(Table.KEYS, keys.CRONS, keys.pack_u64(count))
     return count
@@ -231,8 +227,7 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
 def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
     """Create a schedule or replace its definition (``plan``). Repeating the current definition changes nothing.
 
-    ``by`` names the user or worker that makes the change. ``is_manual`` is true if a user sets the schedule, and false
-    if a worker declares it from its app's code.
+    ``by`` names the user or worker that makes the change.
     """
     existing = find(ctx.txn, name)
     if existing is None:
@@ -244,7 +239,6 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
                 "Remove unused schedules with `tq cron remove`"
             )
         now_ms = ctx.time_ms
-        # The next run time is not known yet. The leader will search for it, starting from ``next_ms``.
         schedule = Schedule(
             name,
             plan,
@@ -268,8 +262,8 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
 def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
     """Return a copy of the schedule whose next run time is marked as unknown, so that the leader recomputes it.
 
-    While the next run time is unknown, ``next_ms`` holds the time after which the leader searches for it. That is
-    normally the current time. If a run is overdue, the search starts just before that run, so that it is not lost.
+    The leader normally searches from the current time. If a run is overdue, the search starts just before that run, so
+    that it is not lost.
     """
     from_ms = ctx.time_ms
     if schedule.next_ms is not None:
@@ -324,7 +318,6 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
             save(ctx, existing, resumed)
         return None
 
-    # The operation ID ensures that a resent request is not applied a second time.
     return _run_once(ctx, command.operation, Op.CRON_PAUSE, apply_change)
 
 
@@ -380,10 +373,7 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
 
 
 def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
-    """Store the next run time that the leader has computed, and count the runs that were missed.
-
-    After a schedule has changed, ``is_next_known`` is false until the leader has computed its next run time.
-    """
+    """Store the next run time that the leader has computed, and count the runs that were missed."""
     existing = _load_if_current(ctx, command)
     if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
@@ -482,7 +472,6 @@ def _submit_run(
 
 
 def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
-    """Return the IDs of the schedule's recent tasks that have not finished."""
     return [id for id in schedule.last_ids if _read_state(txn, id) not in (None, *FINAL_STATES)]
 
 
