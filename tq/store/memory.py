@@ -94,7 +94,7 @@ class _Rows:
         self.undo.clear()
 
     def insert(self, key: bytes) -> None:
-        """Record that a new key belongs in the sorted key list, which is updated lazily. The caller stores the value."""
+        """Record that a new key belongs in the lazily sorted key list. The caller stores the value."""
         if key in self.removed_keys:
             self.removed_keys.remove(key)
         else:
