@@ -140,5 +140,4 @@ class Keyring:
 
 
 def _end_order(key: ApiKey) -> tuple[int, str]:
-    """Return a sort key that orders inactive keys by the time they ended."""
     return key.ended_ms or 0, key.id
