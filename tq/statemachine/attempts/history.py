@@ -56,11 +56,7 @@ def record(
     error: list[str] | None,
     facts: FailureFacts | None = None,
 ) -> None:
-    """Append the row for the attempt that is ending now. The caller saves the task.
-
-    ``kind`` is how the attempt ended, such as FAILED. ``outcome`` is what the worker reported, or None if the broker
-    ended the attempt.
-    """
+    """Append the row for the attempt that is ending now. The caller saves the task."""
     times = 1  # The repeat count. It grows only in the rows that record late, rejected reports.
     row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, times]
     _append(ctx.txn, task, row if facts is None else [*row, list(facts)])
@@ -69,8 +65,7 @@ def record(
 def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:
     """Add a row to a task's attempt history for a late report, from a worker whose fencing token is no longer valid.
 
-    If the same report was recorded before, only that row's time and repeat count are updated. A task gets at most
-    ``STALE_ROWS_MAX`` such rows. The caller saves the task.
+    The caller saves the task.
     """
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
     txn = ctx.txn
@@ -135,20 +130,17 @@ def count_dropped(task: Task) -> int:
 
 
 def size_bytes(txn: ReadTxn, task: Task) -> int:
-    """Return the stored size of a task's attempt history."""
     numbers = range(count_dropped(task), task.history_count)
     return sum([len(txn.get(Table.HISTORY, keys.history(task.id, number)) or b"") for number in numbers])
 
 
 def delete(ctx: ApplyContext, task: Task) -> None:
-    """Delete all rows of a task's attempt history. The oldest rows may have been dropped already."""
     numbers = range(count_dropped(task), task.history_count)
     ctx.add_cost(len(numbers[1:]) * _ROW_COST_BYTES)  # The limit on tasks per slice covers one row for each.
     ctx.txn.delete_many(Table.HISTORY, [keys.history(task.id, number) for number in numbers])
 
 
 def _append(txn: Txn, task: Task, row: list[Any]) -> None:
-    """Append a row to the task's attempt history, and delete the oldest row if the history is full."""
     number = task.history_count
     txn.put(Table.HISTORY, keys.history(task.id, number), cbor.dumps(row))
     task.history_count = number + 1

@@ -40,10 +40,7 @@ class FirstTaskCache:
         self._by_queue: dict[int, dict[bytes, _FirstTask]] = {}
 
     def find_oldest(self, ctx: ApplyContext, queue: int) -> _FirstTask | None:
-        """Return ``(pending since, position, READY row)`` for the queue's longest-waiting candidate, or None.
-
-        The candidates are the first task of each task type and priority that the worker can run.
-        """
+        """Return the queue's first task that has been pending longest, or None."""
         first_tasks = self._by_queue.get(queue)
         if first_tasks is None:
             first_tasks = self._by_queue[queue] = dict(self._read(ctx, queue))
@@ -52,8 +49,7 @@ class FirstTaskCache:
     def record_grants(self, ctx: ApplyContext, rows: list[Pair], *, is_limited: bool) -> None:
         """Replace the cached tasks that were just granted with the next ready tasks of the same type and priority.
 
-        ``rows`` are the granted rows of the READY table. ``is_limited`` means that a granted task had a concurrency,
-        rate or order key. That can make any other task ready or blocked, so the whole cache is cleared.
+        ``rows`` are the granted READY rows. ``is_limited`` means that one of their tasks had a key limit.
         """
         if is_limited:
             self._by_queue.clear()
@@ -75,12 +71,7 @@ class FirstTaskCache:
 
 
 def _read_first_task(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple[bytes, _FirstTask]]:
-    """Read the first ready task in a key range, together with the time since which it has been pending.
-
-    Returns ``[(key prefix, (pending since, position, row))]``, or an empty list. The key prefix encodes the task's
-    queue, type and priority. The rest of the key is its position among such tasks. The result is a list so that it can
-    be passed to ``dict.update``.
-    """
+    """Return ``[(key prefix, first task)]`` for a key range, or an empty list, in a form that suits ``dict.update``."""
     row = ctx.txn.first(Table.READY, start, stop)
     if row is None:
         return []
@@ -98,12 +89,6 @@ class AgingDecision:
     """
 
     def __init__(self, ctx: ApplyContext, queues: list[int], first_tasks: FirstTaskCache) -> None:
-        """Decide whether the next grant goes to the oldest task of an overdue queue, regardless of its priority.
-
-        A queue is overdue if its oldest task has been pending for longer than ``wait_max``. A stored counter
-        (``keys.late``) counts the grants while that is so. When it reaches AGED_GRANT_INTERVAL, the oldest task is
-        chosen and the counter restarts.
-        """
         self.aged_row: Pair | None = None
         self.has_overdue_task = False
         self._grants_while_overdue: dict[int, int] = {}  # Each queue's counter after the next grant.
@@ -124,12 +109,7 @@ class AgingDecision:
                 self._grants_while_overdue[queue] = 0
 
     def record_grant(self, ctx: ApplyContext) -> None:
-        """Store each queue's updated aging counter, after a task has been granted to a worker.
-
-        The counter is the number of grants that were made while a task of the queue had been pending for longer than
-        ``wait_max``. When it reaches AGED_GRANT_INTERVAL, the oldest task goes next regardless of its priority. A
-        counter of 0 is not stored.
-        """
+        """Store each queue's count of grants while overdue, after a task has been granted."""
         for queue, count in self._grants_while_overdue.items():
             if count:
                 ctx.txn.put(Table.KEYS, keys.late(queue), keys.U32.pack(count))

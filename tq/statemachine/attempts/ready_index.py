@@ -39,10 +39,7 @@ class _FirstTasks:
         self.stale: dict[int, None] = dict(lanes)  # The lanes whose first task must be read from the store.
 
     def put(self, lane: int, position: Position) -> None:
-        """Update a lane's cached first task if a task that was added at ``position`` sorts before it.
-
-        A lane that is marked as stale is skipped, because its first task will be read from the store anyway.
-        """
+        """Update a lane's cached first task if a task that was added at ``position`` sorts before it."""
         if lane in self.stale:
             return
         first = self.positions.get(lane)
@@ -53,11 +50,7 @@ class _FirstTasks:
             self.order.add((position, lane))
 
     def drop(self, lane: int, has_more: bool) -> None:
-        """Forget the cached first task of a lane from which tasks were removed.
-
-        If the lane still has tasks (``has_more``), it is marked as stale, so that the next claim reads its new first
-        task.
-        """
+        """Forget the cached first task of a lane from which tasks were removed."""
         first = self.positions.pop(lane, None)
         if first is not None:
             self.order.remove((first, lane))
@@ -82,11 +75,7 @@ class ReadyIndex:
             self.lanes_by_queue.setdefault(queue, {})[lane] = None
 
     def add(self, queue_lane: QueueLane, count: int, position: Position) -> None:
-        """Record that ``count`` tasks have become ready in a ``(queue, lane)``.
-
-        ``position`` is the sort key of the first of them. It becomes the lane's cached first position if it sorts
-        earlier.
-        """
+        """Record that ``count`` tasks have become ready in a lane, the first of them at ``position``."""
         queue, lane = queue_lane
         old_count = self.counts_by_lane.get(queue_lane, 0)
         self.counts_by_lane[queue_lane] = old_count + count
@@ -99,11 +88,7 @@ class ReadyIndex:
         self._counts.add(keys.count_ready(queue, lane), count)
 
     def remove(self, queue_lane: QueueLane, count: int) -> None:
-        """Record that ``count`` tasks in a ``(queue, lane)`` are no longer ready.
-
-        The lane's first task may be among them, so its cached position is discarded. Empty lanes and queues are
-        removed.
-        """
+        """Record that ``count`` tasks in a ``(queue, lane)`` are no longer ready."""
         queue, lane = queue_lane
         remaining = self.counts_by_lane[queue_lane] - count
         if remaining < 0:
@@ -122,7 +107,6 @@ class ReadyIndex:
                 first_tasks.drop(lane, remaining > 0)
             else:
                 del self._first_by_queue[queue]
-        # Update the stored counter too, from which this index is rebuilt after a restart.
         self._counts.add(keys.count_ready(queue, lane), -count)
 
     def find_candidates(self, queues: list[int], lanes: set[int]) -> list[tuple[int, int]]:
@@ -135,8 +119,7 @@ class ReadyIndex:
         ]
 
     def find_only_lane(self, queue: int, lanes: set[int]) -> int | None:
-        """Return the only one of the worker's ``lanes`` that has ready tasks in the queue, or None if none or several
-        do.
+        """Return the only one of ``lanes`` with ready tasks in the queue, or None if there are none or several.
 
         A claim that takes from one lane does not have to merge the order of several. The loop runs over the smaller
         collection, for speed.
@@ -154,9 +137,8 @@ class ReadyIndex:
     def first_in_order(self, txn: ReadTxn, queue: int, lanes: set[int]) -> Iterator[tuple[Position, int]]:
         """Iterate over ``(position, lane)`` for the first ready task in each of the worker's ``lanes``.
 
-        The order is the one in which the queue assigns tasks to workers. Positions that are not cached (``stale``) are
-        read from the store. If the worker can run only a few of the queue's lanes, only those are read and sorted. The
-        iterator becomes invalid as soon as a task is added or removed.
+        The order is the one in which the queue assigns tasks to workers. The iterator becomes invalid as soon as a task
+        is added or removed.
         """
         ready_lanes = self.lanes_by_queue[queue]
         first_tasks = self._first_by_queue.get(queue)
@@ -166,16 +148,11 @@ class ReadyIndex:
             claimable = [lane for lane in lanes if lane in ready_lanes]
             self._refresh(txn, queue, first_tasks, [lane for lane in claimable if lane in first_tasks.stale])
             return iter(sorted((first_tasks.positions[lane], lane) for lane in claimable))
-        # Otherwise, bring the whole cache up to date and filter its sorted ``(position, lane)`` pairs.
         self._refresh(txn, queue, first_tasks, list(first_tasks.stale))
         return (first for first in first_tasks.order if first[1] in lanes)
 
     def _refresh(self, txn: ReadTxn, queue: int, first_tasks: _FirstTasks, lanes: list[int]) -> None:
-        """Read the first ready task of each of these lanes from the store, and cache its position in ``first_tasks``.
-
-        A position is the part of the task's key that determines its order in the queue. The lanes must be marked as
-        stale (not cached), and that mark is removed.
-        """
+        """Read and cache the first ready task of each of these lanes, which must be stale."""
         for lane in lanes:
             prefix = keys.READY_PAIR.pack(queue, lane)
             first_key, _id = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)[0]

@@ -95,22 +95,16 @@ def is_possible_backoff(ctx: ApplyContext, task: Task, attempt: int, wait_ms: in
 
 
 def _retry_policy(ctx: ApplyContext, task: Task) -> Retry:
-    """Return a task's retry policy, from the task's small state record if possible.
-
-    That record has ``effective_options`` if the queue's defaults were merged in at submission. Otherwise, the flag
-    ``OWN_RETRY`` tells whether the policy differs from the default. Only then is the full submission (the spec) read
-    and parsed, which is slower.
-    """
+    """Return a task's retry policy, from its header if possible, because reading the spec is slower."""
     if task.effective_options is not None:
         return task.effective_options.retry
     return read_spec(ctx, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY
 
 
 def backoff_ms(retry: Retry, attempt: int) -> int:
-    """Return the exponential backoff after the given attempt failed: ``min(cap, base * factor ** (attempt - 1))``.
+    """Return the backoff after the given attempt, without jitter.
 
-    Every node must compute exactly the same result, so this uses integers with ``_FRACTION_BITS`` binary places instead
-    of floats. ``factor_milli`` is the factor in thousandths. The caller adds the jitter.
+    The fixed-point values have ``_FRACTION_BITS`` binary places, and ``factor_milli`` is in thousandths.
     """
     cap = retry.cap_ms << _FRACTION_BITS
     wait = retry.base_ms << _FRACTION_BITS
@@ -126,10 +120,7 @@ def backoff_ms(retry: Retry, attempt: int) -> int:
 
 
 def jittered_ms(wait_ms: int, jitter_milli: int, random_bits: int, item_index: int) -> int:
-    """Return ``wait_ms`` plus or minus up to ``jitter_milli`` thousandths of it.
-
-    All items of a command share ``random_bits``. Mixing in ``item_index`` gives each item a different jitter.
-    """
+    """Return ``wait_ms`` plus or minus up to ``jitter_milli`` thousandths of it."""
     spread = wait_ms * jitter_milli // 1000
     if not spread:
         return wait_ms

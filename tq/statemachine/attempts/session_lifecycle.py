@@ -158,12 +158,10 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
         raise AssertionError(f"session {id.hex()} ended but still holds tasks")
     del ctx.sessions[id]
     txn.delete(Table.SESSIONS, id)
-    # The session's last claim and its shutdown request (drain) are stored in separate rows.
     txn.delete(Table.SESSIONS, keys.last_claim(id))
     if session.should_drain:
         txn.delete(Table.SESSIONS, keys.drain_request(id))
     ctx.sessions_ended.append(id)
-    # The worker no longer counts as declaring the schedules that its app defines.
     app_declared.on_session_end(ctx, id)
     limit_changes.on_session_end(ctx, id)
     hook_declarations.on_session_end(ctx, id)
@@ -171,7 +169,6 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
-    """Return an error if a new session's name, task types or queues are empty or too long, and otherwise None."""
     chars_max = limits.NAME_CHARS_MAX
     if not 1 <= len(command.name) <= chars_max:
         return InvalidRequest.of("name", command.name, f"must have 1 to {chars_max} characters")
