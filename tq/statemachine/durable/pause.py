@@ -44,12 +44,7 @@ def can_pause(ctx: ApplyContext, task: Task, body: list[Any]) -> bool:
 
 
 def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
-    """Pause a running task whose code no longer matches its step history, and schedule an automatic retry.
-
-    ``body`` is the worker's description of the mismatch (see ``Divergence``). The run does not count as an attempt. If
-    an operator's decision arrived during the run, it is applied now, provided that the task has paused at the same
-    record again.
-    """
+    """Pause a running task, and schedule its next try. ``body`` has the fields of the worker's ``Divergence``."""
     previous = pause_record.read(ctx.txn, task.id)
     if previous is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
@@ -57,7 +52,6 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     pause_record.write(ctx, task, pause)
-    # From now on, only workers that support durable tasks may claim this task.
     step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
@@ -91,11 +85,7 @@ def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
-    """Return whether a worker's request to pause a task only repeats one that was already applied.
-
-    A worker sends its report again if it gets no response. The report is a repeat if it has the same fencing token and
-    the same description of the mismatch (``body``) as the stored pause.
-    """
+    """Return whether a report repeats the stored pause. A worker resends its report if it gets no response."""
     pause = pause_record.read(ctx.txn, task.id)
     return pause is not None and (pause.fence, pause.body) == (fence, body)
 
@@ -114,12 +104,7 @@ def resolve(ctx: ApplyContext, command: Resolve) -> object:
 
 
 def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
-    """Apply an operator's decision on how to continue one paused task, and return ``[state, error or None]``.
-
-    ``position`` and ``command.recorded`` identify the step record at which the operator saw the task paused. The
-    decision is rejected if the task has paused elsewhere since, or if it may repeat a recorded step and the operator
-    has not allowed that. If the task is being tried again at this moment, the decision is stored for later.
-    """
+    """Apply an operator's decision on how to continue one paused task, and return ``[state, error or None]``."""
     task = load(ctx, id)
     if task is None:
         return [None, to_wire(task_not_found(ctx.txn, id))]
@@ -160,11 +145,6 @@ def _validate(
 
 
 def _unconfirmed_repeat_error(task: Task, action: Action, name: str) -> Conflict:
-    """Return the error for an operator's decision that may run the step ``name`` a second time.
-
-    The step history has a record with that name which the new code did not match, so the step may have run already. The
-    operator must allow the repeat explicitly.
-    """
     return Conflict(
         f"cannot resolve task {task.id.hex()} with {action}: the step history has an unmatched record of `{name}`, so "
         "running that call may repeat its work under a new step ID. If only its arguments or its key changed, use the "
@@ -174,12 +154,7 @@ def _unconfirmed_repeat_error(task: Task, action: Action, name: str) -> Conflict
 
 
 def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqError | None:
-    """Store an operator's decision (``command``) about a paused task that is being tried again at this moment.
-
-    The decision cannot be added to the step history while the worker is writing to it. It is applied later, if the run
-    pauses at the same record again. Returns Conflict if a different decision, other than a plain retry, is already
-    stored.
-    """
+    """Store a resolution until the current try ends. It can replace only the same choice or a plain retry."""
     choice = [command.action, command.call]
     if pause.deferred is not None:
         earlier_action, earlier_call, _operator, _allow_repeat = pause.deferred
@@ -204,8 +179,7 @@ def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action
                 f"cannot resolve task {task.id.hex()}: its step history is full. Deploy code that matches the history, "
                 "or cancel the task"
             )
-        # The mismatch is resolved, so delete its description. The task stays in the paused state until it is resumed
-        # below.
+        # This deletes only the pause record. The task stays paused until it is resumed below.
         pause_record.clear(ctx, task)
     if pause_record.is_paused(task):
         resume(ctx, task)

@@ -36,15 +36,10 @@ class Pause(NamedTuple):
 
     @property
     def divergence(self) -> Divergence:
-        """Where the code stopped matching the step history, decoded from the worker's report (``body``)."""
         return Divergence(*self.body)
 
 
 def is_paused(task: Task) -> bool:
-    """Return whether a task is paused because its code has diverged from its step history.
-
-    Such a task waits for an operator to resolve the mismatch, or for its next automatic try.
-    """
     return task.reason == Reason.DIVERGED
 
 

@@ -34,10 +34,7 @@ _NO_SESSION: Final = bytes(limits.ID_BYTES)
 
 
 def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
-    """Complete or fail a promise. Return ``[SettleOutcome, state]`` or an error.
-
-    If the promise has not been submitted yet, it is created and kept long enough for the later submission to find it.
-    """
+    """Complete or fail a promise. Return ``[SettleOutcome, state]`` or an error."""
     existing = _find_promise(ctx, command.promise)
     if isinstance(existing, TqError):
         return existing
@@ -45,8 +42,7 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
-    # Only an open promise has the reason `UNANSWERED`. Any other task has finished or is not a promise. The request
-    # then succeeds only if it repeats the outcome that a promise already has.
+    # The task has finished, or is not a promise.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     # No worker runs a promise, so the task's `worker` field records who supplied the outcome. A completed promise keeps
@@ -110,11 +106,7 @@ def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
 
 
 def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
-    """Validate a request to complete a task that has already finished or is not a promise.
-
-    Returns None if the task is a promise that already has exactly this outcome, so the request is a harmless repeat.
-    Returns an error in every other case.
-    """
+    """Return None if the task is a promise that already has exactly this outcome, and an error otherwise."""
     id = task.id.hex()
     if not read_spec(ctx, task.id).promise:
         return InvalidState(

@@ -79,15 +79,7 @@ def read_current_stamp(ctx: ApplyContext, task_id: bytes) -> Stamp | None:
 
 
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
-    """Protect each task, group or promise in a new step record from being purged, because a replay may read it.
-
-    Two rows are stored for each such item. The ``reference`` row lists the item under the task, for later cleanup. The
-    ``dependent`` row lists the task under the item, and its value sets the level of protection:
-
-    - KEPT_FOR blocks both automatic and manual purges. It is for an item that the task submitted itself, whose ID
-      starts with the same timestamp as the task's ID.
-    - REFERENCED is for any other item, and only delays its automatic purge.
-    """
+    """Protect each task, group or promise in a new step record from being purged, because a replay may read it."""
     # Older log formats store no such rows, and their entries must still produce the same state.
     if ctx.state_format < REFERENCES_FORMAT:
         return
@@ -104,10 +96,8 @@ def add_submitted(ctx: ApplyContext, task_id: bytes, ids: list[bytes]) -> None:
 
 def _add_all(ctx: ApplyContext, task_id: bytes, ids: list[bytes]) -> None:
     for id in ids:
-        # Skip the task itself, and items that do not exist.
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
-        # This counts toward the limit on how much work one log entry does.
         ctx.read_bytes += _ROW_COST_BYTES
         _put_reference(ctx, task_id, id)
         retain(ctx.txn, task_id, id)
@@ -174,8 +164,7 @@ def is_child(task_id: bytes, id: bytes) -> bool:
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     """Flag the item ``id``, which a step of ``task_id`` refers to, so that it is not purged while that task needs it.
 
-    Returns whether a task, promise or group with this ID exists. If the item is an open promise that was created only
-    for ``task_id`` (its ``kept_for`` option), it is also registered for cancellation when that task finishes.
+    Return whether the item exists. If it is an open promise that the task owns, also record that ownership.
     """
     item = t.read_task(ctx.txn, id)
     if item is None:
@@ -185,9 +174,7 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN
         ctx.txn.put(Table.TASKS, id, item.pack())
-    # The item is a promise that has no value yet.
     if item.reason == Reason.UNANSWERED:
-        # Reading its options counts toward the limit on how many bytes one log entry may read.
         ctx.read_bytes += item.spec_bytes
         if parse(ctx.txn.get(Table.SPECS, id) or b"").kept_for == task_id:
             ctx.txn.put(Table.KEYS, keys.owned_promise(task_id, id), b"")
@@ -195,12 +182,11 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
 
 
 def close_promises(ctx: ApplyContext, task: Task) -> None:
-    """Queue the cancellation of the open promises that a task created only for itself, because the task has finished.
+    """Queue the cancellation of the open promises that a finished task owns.
 
     The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
-    # Older log formats do not track which promises a task owns.
     if ctx.state_format < REFERENCES_FORMAT:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
@@ -217,11 +203,7 @@ def queue_cancellations(ctx: ApplyContext, task: Task, open_ids: list[bytes]) ->
 
 
 def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
-    """Return the promises that were cancelled when this task finished, so that the caller can retry them with the task.
-
-    When a task finishes, the open promises that it created only for itself are marked ``_CLOSED`` and cancelled. This
-    clears those marks. A marked promise is not returned if it was purged or did not end up cancelled.
-    """
+    """Clear the task's ``_CLOSED`` marks, and return those promises that are cancelled, to be retried with it."""
     promises = []
     for id in [id for id, value in _owned_promises(ctx, task) if value == _CLOSED]:
         ctx.txn.put(Table.KEYS, keys.owned_promise(task.id, id), b"")
@@ -272,7 +254,6 @@ def set_timer(ctx: ApplyContext, task_id: bytes) -> None:
 
 
 def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
-    """Return whether ``id`` is a promise that has no outcome yet. Only such a task has the reason ``UNANSWERED``."""
     raw = txn.get(Table.TASKS, id)
     return raw is not None and t.reason_of(raw) == Reason.UNANSWERED
 
@@ -304,11 +285,7 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
 
 
 def _owned_promises(ctx: ApplyContext, task: Task) -> Iterator[tuple[bytes, bytes]]:
-    """Yield ``(promise ID, mark)`` for each promise that the task created only for itself.
-
-    The mark is ``_CLOSED`` if the promise was cancelled because the task finished, and empty otherwise.
-    """
-    # Each row counts toward ``read_bytes``, which limits how much work one log entry does.
+    """Yield ``(promise ID, row value)`` for each promise that the task owns."""
     for key, value in scan(ctx.txn, Table.KEYS, keys.owned_promise(task.id)):
         ctx.read_bytes += _ROW_COST_BYTES
         yield key[keys.OWNED_PROMISE_ID], value

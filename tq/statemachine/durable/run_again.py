@@ -54,7 +54,6 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
     task = load(ctx, command.task)
     if task is None:
         return task_not_found(ctx.txn, command.task)
-    # One log entry may read only a limited amount of data, and its earlier commands have used that up.
     if ctx.read_bytes >= limits.ENTRY_READ_BYTES_MAX:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
     spec = read_spec(ctx, task.id)
@@ -66,10 +65,9 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
         return successor
     if command.rows:
         step_copy.copy_records(ctx, task, successor, command.rows)
-        # The successor becomes responsible for compensating the steps that it reuses.
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
-    # The successor was submitted with a tiny delay, so that it was not queued before it had its step records.
+    # This ends the delay of ``_HOLD_BACK_MS``.
     if successor.state is State.SCHEDULED and not stopping_holders.find_predecessor(ctx.txn, successor):
         to_pending(ctx, successor, Event.DUE)
     retry_purge.save_response(ctx, successor.id, Op.RUN_AGAIN, int(successor.state))
@@ -91,29 +89,16 @@ def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[in
         return InvalidRequest.of(
             "rows", record_numbers[-1], f"must be positions in the step history of {name}, in ascending order"
         )
-    # Check that the rerun does not conflict with compensations (undos), for example by reusing a compensated step.
     return undo.validate_reuse(ctx.txn, task, record_numbers)
 
 
 def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
-    """Build the spec of the new task (the successor) that reruns the finished ``task``.
+    """Build the successor's spec, without the options that belong only to the original submission.
 
-    The successor receives the same results of other tasks as the old task did. It also waits for the old task's last
-    compensation, which could otherwise undo the successor's work.
-
-    Options that belong only to the original submission are removed:
-
-    - the idempotency key and debouncing;
-    - a unique key that is held for a fixed time (``unique_ms``);
-    - the retention of the result for the submitting task (``kept_for``);
-    - the count of continue-as-new runs.
-
-    The caller copies the step records after it has submitted the successor. If the successor has no unfinished task to
-    wait for, a minimal delay keeps it from being queued before then.
+    The successor receives the same inputs as the old task, and also waits for that task's last compensation.
     """
     task_inputs = inputs.read_inputs(ctx.txn, task.id)
     final_undo = undo.find_final_undo(ctx.txn, task)
-    # The successor depends on the tasks whose results it receives, and on the last compensation (`final_undo`).
     parents = {parent for parent, _parameter in task_inputs} | ({final_undo} if final_undo is not None else set())
     headers = dict(spec.headers) | {RUN_AGAIN_HEADER: str(UUID(bytes=task.id))}
     if original_content_hash(ctx.txn, task.id) is not None:  # The task has continued as new, but its successor has not.
@@ -128,14 +113,12 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
         debounce=None,
         kept_for=None,
         headers=tuple(sorted(headers.items())),
-        # `ON_DONE` waits for each of them to finish, whatever its outcome.
         depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]),
         inputs=task_inputs,
     )
 
 
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
-    """Submit the new task that reruns a finished one. Return it, or the error that rejects it."""
     with ctx.use_state_format():
         item: Any = submit_unchanged(ctx, encode(spec))
     if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:

@@ -41,10 +41,8 @@ from tq.store.txn import ReadTxn
 def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     """Add a signal to a task's mailbox. Return ``[receiver's ID, is_new, has_started]`` or an error.
 
-    ``command.to`` is a task ID, a task's unique (deduplication) key, or an encoded task with such a key. If no task has
-    that key, the encoded task is submitted first, and ``has_started`` is true.
-
-    The response is saved, so that a resent signal is not delivered twice. ``is_new`` is false for such a repeat.
+    ``has_started`` means that the command has submitted the receiver. The response is saved, so that a resent signal is
+    not delivered twice. ``is_new`` is false for such a repeat.
     """
     try:
         address, spec = parse_receiver(command.to)
@@ -71,8 +69,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
         task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
     if isinstance(task, TqError):
         return task
-    # If the encoded task was not submitted, it is stored with the signal. It then starts a new task if the receiver
-    # completes without reading the signal. The signal's number is 0 until the mailbox assigns one.
+    # An unused spec stays with the signal for ``forward_unread``. The number is 0 until the mailbox assigns one.
     message = Message(
         command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start_spec
     )
@@ -84,10 +81,9 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
 
 
 def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
-    """Parse the address of a signal, and return ``(receiver's ID or unique key, task to start or None)``.
+    """Return ``(receiver's ID or unique key, spec to start or None)``.
 
-    ``to`` is a task ID, a unique (deduplication) key, or an encoded task (a spec) that is started if no task has its
-    unique key yet. Raises ``TqError`` if that task is invalid or cannot receive signals.
+    Raise ``TqError`` if the spec is invalid or cannot receive signals.
     """
     if isinstance(to, str) or len(to) == limits.ID_BYTES:
         return to, None
@@ -126,7 +122,6 @@ def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int, *, may_start:
 
 
 def no_holder_error(key: str) -> NotFound:
-    """Return the error for a signal that is addressed to a unique (deduplication) key which no unfinished task has."""
     return NotFound(
         f"cannot send the signal: no unfinished task has the unique key {key!r}. Submit the task first, or start it "
         "together with the signal",
@@ -174,7 +169,6 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
 
 
 def _digest(fields: list[object]) -> bytes:
-    """Return a hash of the fields that has the length of an ID."""
     return blake2b(cbor.dumps(fields), digest_size=limits.ID_BYTES).digest()
 
 

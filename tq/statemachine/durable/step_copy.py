@@ -35,15 +35,12 @@ _UNLIMITED: Final = 1 << 62
 def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
     """Start copying the step records ``record_numbers`` from a finished task to ``successor``, the task that reruns it.
 
-    The steps' compensations (undos) are copied immediately. Only the first SLICE_BYTES of the records are copied now,
-    and a timer copies the rest in later log entries. The caller must save ``successor`` afterwards.
+    The caller must save ``successor`` afterwards.
     """
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
     # The task may itself be a rerun whose records are still being copied, so finish that copy first.
     _copy_remaining(ctx, task.id)
     numbers = record_numbers
-    # The records of a durable task refer to each other by number, so they must keep their numbers. An empty filler
-    # record takes the place of each one that is not copied.
     if header.is_durable:
         chosen = set(record_numbers)
         numbers = [number if number in chosen else FILLER for number in range(record_numbers[-1] + 1)]
@@ -54,19 +51,16 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
             txn.put(Table.HISTORY, keys.undo(successor.id, number), undo)
             undo_bytes += len(undo)
             undo_count += 1
-    # One log entry may read only a limited amount of data, and the copied compensations count toward that limit.
     ctx.read_bytes += undo_bytes
     successor.flags |= t.HAS_CHECKPOINT_OR_STEPS
     step_log.write_header(
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
     copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
-    # Log formats before SLICED_STEP_COPY_FORMAT have no timer for continuing a copy, so they copy everything now.
     _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= SLICED_STEP_COPY_FORMAT else _UNLIMITED)
 
 
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
-    """Continue copying step records into the task that reruns a finished one, up to SLICE_BYTES at a time."""
     copy = _pop_pending_copy(ctx, successor)
     if copy is None:
         raise AssertionError(f"task {successor.hex()} has a copy timer, but no pending copy")
@@ -79,7 +73,6 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     An unfinished copy into this task is dropped. Each copy from this task into a rerun is completed now, while the
     records still exist.
     """
-    # No copy can be unfinished if the task has no step records, or if the log format is too old for copying in slices.
     if ctx.state_format < SLICED_STEP_COPY_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
@@ -88,30 +81,22 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
 
 
 def _copy_remaining(ctx: ApplyContext, successor: bytes) -> None:
-    """Copy all remaining step records into a rerun task now, if a copy into it is in progress."""
     copy = _pop_pending_copy(ctx, successor)
     if copy is not None:
         _copy_slice(ctx, successor, copy, _UNLIMITED)
 
 
 def _pop_pending_copy(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
-    """Remove and return the saved progress of copying step records into the rerun task ``successor``.
-
-    The copy's timer is deleted too. Returns None if no copy is in progress.
-    """
+    """Remove and return the progress of the copy into ``successor``, or return None if there is no such copy."""
     copy = read_pending_copy(ctx.txn, successor)
     if copy is not None:
-        # The second row lists this copy under its source task.
         ctx.txn.delete_many(Table.KEYS, [keys.pending_copy(successor), keys.copy_reader(copy.source, successor)])
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.STEP_COPY, copy.due_ms, successor))
     return copy
 
 
 def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_bytes: int) -> None:
-    """Copy the next step records from a finished task to its rerun (``successor``), up to about ``budget_bytes``.
-
-    If records remain, the progress is saved and a timer continues the copy in a later log entry.
-    """
+    """Copy the next records, up to about ``budget_bytes``, and set a timer if any remain."""
     txn, number, size_bytes, cost_bytes = ctx.txn, copy.copied_count, 0, 0
     while number < len(copy.numbers) and cost_bytes < budget_bytes:
         value = copy.read_source_row(txn, number)
@@ -120,12 +105,9 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
         references.add(ctx, successor, record := value[step_log.TIME_BYTES :])
         if ctx.state_format >= SMALL_SLICES_FORMAT:
             cost_bytes += record_ids.estimate_count(record) * step_log.RECORD_COST_BYTES
-        # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
-        # limits, adds a fixed amount per record.
         size_bytes += len(value) - step_log.TIME_BYTES
         cost_bytes += len(value) - step_log.TIME_BYTES + step_log.RECORD_COST_BYTES
         number += 1
-    # The cost also counts toward the limit on how much one log entry may read.
     ctx.read_bytes += cost_bytes
     header = step_log.read_header_of(txn, successor)
     step_log.write_header(txn, successor, header._replace(size_bytes=header.size_bytes + size_bytes))

@@ -74,7 +74,6 @@ class Header(NamedTuple):
 
     @property
     def has_successor(self) -> bool:
-        """Whether a rerun of the task has taken over its compensations. If not, ``successor`` is all zeros."""
         return any(self.successor)
 
     @property
@@ -99,14 +98,13 @@ _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous un
 def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
     """Append the step records that running tasks sent. Return ``[log time, one response item per record]``.
 
-    A record can carry the spec of its compensation task (undo). These specs are validated first. If one is invalid,
-    nothing is stored and the error is returned.
+    If the spec of any undo is invalid, nothing is stored and the error is returned.
     """
     items: list[list[Any]] = command.items
     try:
         for item in items:
             if item[STEP_ITEM_UNDO] is not None:
-                # Build the spec as it would be submitted. A placeholder stands for the ID of the previous compensation.
+                # Validate the spec as it would be submitted.
                 parse(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID))
     except TqError as error:
         return error
@@ -144,23 +142,19 @@ def _append_step(
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
         ctx.undo_cache.pop(id, None)
-    # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
-    # restricts the task to newer workers. Log entries in older formats never set it.
+    # Older workers cannot replay some kinds of records, so the first such record restricts the task to newer workers.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
     write_header(
         txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable, held_until_ms=header.held_until_ms)
     )
-    # Delete any note that the task was paused because its code did not match its history. The new step shows that the
-    # task has got past the mismatch.
+    # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
         pause_record.clear(ctx, task)
-    # If the record says that the task received a signal, remove that signal from the task's unread ones (its mailbox).
     received_signal = signal_record.find_receipt(record) if is_durable else None
     if received_signal is not None:
         mailbox.remove(txn, id, *received_signal)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
-    # Save the task only if it has changed: its counts were reset, or this is its first record.
     if has_progressed or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
@@ -222,12 +216,10 @@ def row_bound(txn: ReadTxn, task: t.Task) -> int:
 
 
 def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
-    """Return how many compensations these tasks have registered."""
     return sum([read_header(txn, task).undo_count for task in tasks])
 
 
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
-    """Return the summary of a task's step log, which is empty if the task has no records."""
     return read_header_of(txn, task.id) if task.flags & t.HAS_CHECKPOINT_OR_STEPS else _EMPTY_HEADER
 
 
@@ -291,17 +283,13 @@ def read_page(
         read_bytes += len(value)
         if (read_bytes > budget_bytes and len(records) >= rows_min) or len(records) == limits.STEP_LOG_ROWS_MAX:
             break
-        # A stored value is the log time at which the record was appended, followed by the record.
         records.append([keys.unpack_u64(value[:TIME_BYTES]), value[TIME_BYTES:]])
         number += 1
     return records, keys.U32.pack(number), read_bytes
 
 
 def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the compensations (undos) of task ``id`` whose step records are numbered below ``below``, newest first.
-
-    Each item is the record's number and the encoded spec of the compensation task.
-    """
+    """Yield ``(record number, encoded spec)`` for the undos of the records below ``below``, newest first."""
     for key, spec in scan_range(
         txn, Table.HISTORY, keys.undo(id, 0), keys.undo(id, below), _PAGE_ROWS, is_reversed=True
     ):
@@ -309,9 +297,7 @@ def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[i
 
 
 def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
-    """Return the numbers of the step records of task ``id`` that have a compensation (undo), even one that was
-    rejected.
-    """
+    """Return the numbers of the records that have an undo, even one that was rejected."""
     stop = limits.STEP_LOG_ROWS_END
     return {
         keys.unpack_step_number(key)
@@ -321,19 +307,13 @@ def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
 
 
 def reject_undo(txn: Txn, id: bytes, number: int, rejection: Row) -> None:
-    """Record that the compensation (undo) for step record ``number`` of task ``id`` can never be submitted.
-
-    The compensation's spec is replaced with ``rejection``, which is ``[its ID, its task type, the error message]``.
-    """
+    """Replace an undo that can never be submitted with ``[its ID, its task type, the error message]``."""
     txn.delete(Table.HISTORY, keys.undo(id, number))
     txn.put(Table.HISTORY, keys.rejected_undo(id, number), cbor.dumps(rejection))
 
 
 def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
-    """Return the compensations of task ``id`` that could not be submitted, newest step first.
-
-    Each is ``[the compensation's ID, its task type, the error message]``.
-    """
+    """Return the rows that ``reject_undo`` has stored for task ``id``, newest step first."""
     start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_END)
     return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 
@@ -350,7 +330,6 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
-    # Count the deletion toward the limit on the work that one log entry may do.
     ctx.read_bytes += header.deletion_cost_bytes
     if header.is_durable:
         # A running task's history is deleted only when it continues as new.
