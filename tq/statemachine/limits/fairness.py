@@ -2,8 +2,9 @@
 
 Tasks without a fair key count as one key. A task's position in READY encodes its turn, so a claim does no more work
 than in any other queue. A position is a *round* and an ordinal. A key's next task goes one round after its previous
-task, but never before the round that is currently being granted. A caller that submits a thousand tasks thus fills a
-thousand rounds, and a later caller's few tasks join the first of them. Within a round, tasks are ordered by arrival.
+task, but never before the round that is currently being granted, so that an idle key cannot overtake all others. A
+caller that submits a thousand tasks thus fills a thousand rounds, and a later caller's few tasks join the first of
+them. Within a round, tasks are ordered by arrival.
 
 In a queue that never had a fair key, a position is a log index and an ordinal within that entry. Rounds continue from
 those numbers, so tasks that were already queued take turns with the new ones.
@@ -31,10 +32,7 @@ _SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
 
 
 def enable(ctx: ApplyContext, queue: int) -> None:
-    """Switch a queue to round-robin order, because a task with a fair key is being submitted.
-
-    This creates the counter that numbers the queue's tasks by arrival, both in memory and in the store.
-    """
+    """Switch a queue to round-robin order, because a task with a fair key is being submitted."""
     if queue not in ctx.queue_settings.fair_ordinals:
         ctx.queue_settings.fair_ordinals[queue] = FIRST_ORDINAL
         ctx.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(FIRST_ORDINAL))
@@ -45,9 +43,7 @@ def assign_position(
 ) -> tuple[int, int]:
     """Return the ``(round, ordinal)`` by which a newly pending task is sorted in a round-robin queue.
 
-    Each fair key gets one task per round, and all tasks without a key count as one key. The task goes one round after
-    its key's previous task, but never before the round that is being served. ``round_`` overrides that for a task that
-    takes its turn in a limit's backlog (``fair_lines.py``).
+    ``round_`` overrides the usual round for a task that takes its turn in a limit's backlog (``fair_lines.py``).
     """
     txn, current = ctx.txn, current_round(ctx, queue, priority)
     row_key = keys.fair_last(queue, priority, fair_key or NO_KEY)
@@ -79,14 +75,7 @@ def next_ordinal(ctx: ApplyContext, queue: int) -> int:
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Advance the current round of each round-robin queue from which tasks were just leased to a worker.
-
-    Tasks start in rounds, with one task per fair key (such as a customer ID) in each round. New tasks are never placed
-    before the current round, so a key that was idle cannot overtake all others. Each priority has its own rounds.
-
-    ``ready_rows`` are the leased tasks' rows in the index of ready tasks. Their keys hold ``255 - priority``, so that
-    high priorities sort first.
-    """
+    """Advance the current round of each round-robin queue from which tasks were just leased to a worker."""
     lane_keys = {key[keys.READY_KEY_LANE] for key, _ in ready_rows}
     if ctx.queue_settings.fair_ordinals.keys().isdisjoint(map(keys.unpack_queue, lane_keys)):
         return
@@ -126,9 +115,7 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
 def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
     """Switch one priority of a queue to round-robin order, and return the number of its first round as 8 bytes.
 
-    Tasks that are already queued are sorted by the log index at which they were queued. From now on, that part of the
-    sort key is read as a round number. The first round is therefore the log index of the oldest queued task, which lets
-    new tasks with a fair key take turns with the queued tasks. New tasks without a fair key go after all queued tasks.
+    The first round is the log index of the oldest queued task. New tasks without a fair key go after all queued tasks.
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []
@@ -148,9 +135,7 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
 def _delete_stale_keys(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
     """Delete a few rows of fair keys that no longer affect the order of a queue, starting after the row ``after_key``.
 
-    Tasks start in rounds, with one task per fair key (such as a customer ID) in each round. Each key has a row with the
-    round of its last task, so that its next task goes into a later round. No task is placed before ``current_round``
-    anyway, so a row with an earlier round is useless.
+    No task is placed before ``current_round`` anyway, so a row with an earlier round is useless.
     """
     stop = keys.prefix_end(keys.fair_last(queue, priority))
     for key, last_round in ctx.txn.scan(Table.KEYS, keys.after(after_key), stop, _SWEEP_ROWS):

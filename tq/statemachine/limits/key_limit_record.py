@@ -99,9 +99,7 @@ def _parse_rate(text: str) -> Rate:
 def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
     """Read a concurrency key's or rate key's state from the store.
 
-    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``. A row holds the limit's
-    counters and times, followed by the text of its rate. The limit also keeps the raw row, so that it is written back
-    only if it has changed.
+    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``.
     """
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     if raw is None:

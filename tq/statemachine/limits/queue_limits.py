@@ -35,8 +35,6 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
     The worker starts the first ``slots`` tasks immediately. The rest would wait at the worker, while already counting
     toward their queue's concurrency or rate limit. The list is therefore cut before the first such task whose queue has
     a limit.
-
-    ``ready_rows`` are the tasks' rows in the index of ready tasks.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
         if keys.unpack_queue(key) in ctx.queue_settings.limited:
@@ -45,10 +43,7 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Count the tasks that were just leased to a worker against the rate limits of their queues.
-
-    ``ready_rows`` are the tasks' rows in the index of ready tasks.
-    """
+    """Count the tasks that were just leased to a worker against the rate limits of their queues."""
     by_queue: dict[int, int] = {}
     for key, _ in ready_rows:
         queue = keys.unpack_queue(key)
@@ -104,22 +99,19 @@ def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Handle the timer that fires when a queue's rate limit allows a task to start again.
 
-    The timer's ``id`` starts with the queue's number. This deletes the timer and marks the queue as changed. At the end
-    of the log entry, ``wake_claims`` then offers the queue's tasks to the waiting workers.
+    This only marks the queue as changed. ``wake_claims`` offers its tasks at the end of the log entry.
     """
     queue = keys.unpack_queue(id)
     ctx.changed_limit_queues.add(queue)
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
-    # Keep the limiter's state, and store 0 as the timer's time to show that no timer is set.
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, 0))
 
 
 def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     """Adapt a queue's stored rate limiter to a new ``rate``, or delete the limiter if ``rate`` is None.
 
-    A timer may be set for the moment at which the old rate allows the next task to start. That timer is deleted. At the
-    end of the log entry, ``wake_claims`` sets a new one if the queue is still blocked.
+    The old rate's timer is deleted. ``wake_claims`` sets a new one if the queue is still blocked.
     """
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     if timer_ms:
@@ -140,7 +132,6 @@ def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     settings = ctx.queue_settings.limited.get(queue)
     if settings is None or settings.rate is None:
         return
-    # The limiter's state is a timestamp that each start moves forward. The time of any timer is kept unchanged.
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     limiter_state_ns = settings.rate.consume(limiter_state_ns, ctx.time_ms, count)
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, timer_ms))
