@@ -26,24 +26,19 @@ class NameTable:
     """The interned names of one kind: ``keys.KIND_QUEUE`` or ``keys.KIND_TYPE``.
 
     Attributes:
-        version: A counter that increases whenever a name is added or deleted.
+        version: A counter that increases whenever a name is added or deleted, so that caches notice.
         sweep: The number of the garbage collection in progress, or 0.
         marked: The numbers that this garbage collection must keep.
     """
 
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
-        """Load the mapping between names and numbers for queues or for task types (``kind``).
-
-        The number of names is limited, so a mark-and-sweep garbage collection deletes unused ones. ``sweep`` is the
-        number of the collection in progress, or 0. The marks that it has already set are loaded too.
-        """
         self._kind: Final = kind
         rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
         self.names: dict[int, str] = {keys.unpack_name_number(key): name.decode() for key, name in rows}
         self.numbers: dict[str, int] = {name: number for number, name in self.names.items()}
-        self.version = len(self.names)  # Increases whenever a name is added or deleted, so that caches notice.
+        self.version = len(self.names)
         self._highest_number = max(self.names, default=-1)
-        self._recently_deleted: dict[int, str] = {}  # Replayed events can still refer to these names.
+        self._recently_deleted: dict[int, str] = {}
         self.sweep = sweep
         self.marked: set[int] = set()
         if sweep:
@@ -64,8 +59,7 @@ class NameTable:
     def intern(self, txn: Txn, name: str) -> int:
         """Return a name's number, assigning the next one if the name is new.
 
-        The caller must check ``has_capacity`` first. ``self.sweep`` is the number of the running garbage collection of
-        names, or 0. During a collection, the name is marked with that number so that it is not deleted.
+        The caller must check ``has_capacity`` first.
         """
         existing = self.numbers.get(name)
         if existing is not None:
@@ -76,7 +70,6 @@ class NameTable:
         number = self._highest_number = self._highest_number + 1
         self.names[number] = name
         self.numbers[name] = number
-        # Invalidate the caches that were computed from the names.
         self.version += 1
         txn.put(Table.NAMES, keys.name_by_number(self._kind, number), name.encode())
         txn.put(Table.NAMES, keys.number_by_name(self._kind, name), keys.pack_number(number, self.sweep))
@@ -91,30 +84,21 @@ class NameTable:
     # ---- Garbage collection (interning_gc.py) ----
 
     def mark(self, txn: Txn, number: int) -> None:
-        """Mark a name as in use, so that the running mark-and-sweep collection of unused names does not delete it.
-
-        The mark is the collection's number, ``self.sweep``. It is stored with the name, so that it survives a restart.
-        """
+        """Keep the running garbage collection from deleting a name. The mark is stored, so it survives a restart."""
         if number not in self.marked:
             self.marked.add(number)
             key = keys.number_by_name(self._kind, self.names[number])
             txn.put(Table.NAMES, key, keys.pack_number(number, self.sweep))
 
     def delete(self, txn: Txn, number: int) -> None:
-        """Delete a name that no task or queue uses any longer, unless it has the highest number.
-
-        Numbers must never be reused. After a restart, numbering continues from the highest stored number, so that name
-        stays.
-        """
+        """Delete a name that no task or queue uses any longer, unless it has the highest number."""
         if number == self._highest_number:
             return
         name = self.names.pop(number)
         del self.numbers[name]
-        # Invalidate the caches that were computed from the names.
         self.version += 1
         txn.delete(Table.NAMES, keys.name_by_number(self._kind, number))
         txn.delete(Table.NAMES, keys.number_by_name(self._kind, name))
-        # Remember the name for a while, because events that are replayed to subscribers can still carry its number.
         self._recently_deleted[number] = name
         if len(self._recently_deleted) > RECENTLY_DELETED_MAX:
             del self._recently_deleted[next(iter(self._recently_deleted))]

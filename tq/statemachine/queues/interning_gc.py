@@ -42,12 +42,10 @@ class _Sweep:
 def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
     """Run one step of the garbage collection of unused queue and task type names. Return whether it has finished.
 
-    The first phase marks the names that tasks use. The next two delete the unmarked queue names and type names. Each
-    step scans up to ``command.limit`` rows, and a shorter scan ends the phase.
+    Each step scans up to ``command.limit`` rows, and a shorter scan ends the phase.
     """
     txn = ctx.txn
     raw = txn.get(Table.META, keys.SWEEP)
-    # The sweep is the stored progress of the collection. A new one is numbered with the index of this log entry.
     sweep = _Sweep(ctx.index) if raw is None else _Sweep(*cbor.loads(raw))
     # Tell the name tables about a new sweep, so that they also mark the names that new tasks use while it runs.
     for names in (ctx.queues, ctx.types):
@@ -59,7 +57,6 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
         sweep.phase, sweep.last_key = sweep.phase + 1, b""
     is_over = sweep.phase == _END
     if is_over:
-        # Delete the stored progress. The sweep number 0 tells the name tables that no collection is running.
         txn.delete(Table.META, keys.SWEEP)
         for names in (ctx.queues, ctx.types):
             names.sweep = 0
@@ -70,20 +67,13 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
 
 
 def current_sweep(txn: ReadTxn) -> int:
-    """Return the number of the garbage collection of unused names that is in progress, or 0 if there is none.
-
-    That number is the index of the log entry that started the collection, and is the first field of its stored
-    progress.
-    """
+    """Return the number of the garbage collection of unused names that is in progress, or 0 if there is none."""
     raw = txn.get(Table.META, keys.SWEEP)
     return 0 if raw is None else int(cbor.loads(raw)[0])
 
 
 def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
-    """Scan the next ``limit`` tasks, and mark their queue and type names as in use. Return the number of tasks scanned.
-
-    Tasks store these names as numbers from a shared table. A later phase deletes the names that are not marked.
-    """
+    """Mark the queue and type names of the next ``limit`` tasks as in use. Return the number of tasks scanned."""
     rows = ctx.txn.scan(Table.TASKS, keys.after(sweep.last_key), None, limit)
     # The 4-byte queue and type numbers are adjacent in a header, so they are sliced out and deduplicated together.
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
@@ -99,8 +89,6 @@ def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
 def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     """Scan the next ``limit`` queue names or type names, and delete those that no task uses. Return the number scanned.
 
-    An earlier phase has put the names that tasks use into ``names.marked``.
-
     An unused queue name is still kept if the queue has settings. A queue that served its tasks in round-robin order
     also has rows for that order. They are deleted ``limit`` at a time, and the name is kept until none remain.
     """
@@ -111,7 +99,6 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
         number = keys.unpack_name_number(key)
         if number in names.marked:
             continue
-        # ``delete_queue`` deletes the round-robin rows, and returns whether all of them are gone.
         if names is ctx.types or (
             not ctx.queue_settings.has_settings(number) and fairness.delete_queue(ctx, number, limit)
         ):

@@ -78,11 +78,7 @@ class QueueSettings:
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
     def to_view(self) -> QueueSettingsView:
-        """Return the settings as a dictionary for a client, with the same names that clients use to change them.
-
-        ``FORMAT_3_SETTINGS`` were added in a later version of the log format. They are omitted unless they are set, so
-        that the responses to older log entries stay the same.
-        """
+        """Return the settings as a dictionary for a client, with the same names that clients use to change them."""
         pause, retry = self.pause, self.retry
         newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
         view = {
@@ -101,10 +97,7 @@ DEFAULT: Final = QueueSettings()
 
 
 def required_format(changes: Iterable[Sequence[object]]) -> int:
-    """Return the oldest version of the log entry format that supports these ``[name, value]`` changes.
-
-    Queue settings were introduced in version 2, and those in ``FORMAT_3_SETTINGS`` were added in version 3.
-    """
+    """Return the oldest version of the log entry format that supports these ``[name, value]`` changes."""
     return 3 if any(name in FORMAT_3_SETTINGS for name, _ in changes) else 2
 
 
@@ -127,7 +120,6 @@ def apply_changes(
     values = {}
     for name, value in changes:
         is_too_new = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
-        # Version 2 already reserved the names "rate" and "concurrency", so it rejects them with a different message.
         if is_too_new and name in RESERVED_IN_FORMAT_2:
             raise Unsupported(
                 f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
@@ -139,8 +131,7 @@ def apply_changes(
         if name in values:
             raise InvalidRequest.of(name, value, "the setting appears more than once in the request")
         values[name] = None if value is None else CHECKS[name](name, value)
-    # "paused" and "reason" are not fields of the settings. They are removed from ``values`` and combined into
-    # ``pause``.
+    # "paused" and "reason" are not fields of the settings, but are combined into ``pause``.
     pause = settings.pause
     if "paused" in values:
         reason = values.get("reason")
@@ -217,7 +208,6 @@ def _encode(settings: QueueSettings) -> bytes:
 
 
 def _decode(raw: bytes) -> QueueSettings:
-    """Parse a queue's stored settings, a CBOR map in which the pause, the retry policy and the rates are lists."""
     values = cbor.loads(raw)
     pause, retry = values.pop("paused", None), values.pop("retry", None)
     values |= {name: Rate(*values[name]) for name in ("rate", "key_rate") if name in values}
@@ -232,7 +222,6 @@ def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
 
 
 def read(txn: ReadTxn, number: int) -> QueueSettings:
-    """Read the stored settings of the queue with this internal number, or return the defaults if none were set."""
     raw = txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number))
     return DEFAULT if raw is None else _decode(raw)
 
@@ -262,7 +251,6 @@ class QueueSettingsIndex:
             self._index(number, settings)
 
     def get(self, number: int) -> QueueSettings:
-        """Return the settings of the queue with this internal number, or the defaults if none were set."""
         return self._all.get(number, DEFAULT)
 
     def has_settings(self, number: int) -> bool:
@@ -298,7 +286,6 @@ class QueueSettingsIndex:
             self._all,
         ):
             feature_index.pop(number, None)
-        # ``take_changed_queues`` reports this change to its caller later.
         self._changed_queues.add(number)
         if settings == DEFAULT:
             return
@@ -326,11 +313,7 @@ def length_keys(number: int) -> tuple[bytes, ...]:
 
 
 def _load_fair_queues(txn: ReadTxn) -> dict[int, int]:
-    """Return the queues whose tasks start in round-robin order, each with the arrival number for its next task.
-
-    A queue switches to that order when it first receives a task with a fair key, such as a customer ID. From then on,
-    it has a row under ``keys.fair_mark``, whose value is the arrival counter.
-    """
+    """Return the next arrival number of each queue that has switched to round-robin order (``limits/fairness.py``)."""
     prefix = keys.fair_mark()
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
     return {keys.unpack_fair_mark(key): int(keys.U32.unpack(value)[0]) for key, value in rows}

@@ -23,7 +23,6 @@ from tq.store.tables import Table
 
 def update_settings(ctx: ApplyContext, command: QueueSet) -> object:
     """Apply the changes, and return the queue's resulting settings or an error. The queue need not exist yet."""
-    # `command.operation` is an ID that the client chose. A repeated command gets the first command's response.
     saved_response = find_response(ctx, command.operation, Op.QUEUE_SET)
     if saved_response is not None:
         return saved_response
@@ -51,10 +50,7 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
     """
     if command.queue not in ctx.queues.numbers and not ctx.queues.has_capacity(1):
         return name_limit_error("queue", command.queue)
-    # The state refers to queues by number. A new queue gets its number here.
     number = ctx.queues.intern(ctx.txn, command.queue)
-    # `limited` holds the queues that have a concurrency or rate limit. If this queue has or had one, note that its
-    # limits must be evaluated again.
     was_limited = number in ctx.queue_settings.limited
     ctx.queue_settings.put(ctx.txn, number, after)
     if was_limited or number in ctx.queue_settings.limited:
@@ -64,7 +60,6 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
     # Without ``wait_max``, the counter that priority aging keeps for this queue is not needed.
     if after.wait_max_ms is None:
         ctx.txn.delete(Table.KEYS, keys.late(number))
-    # These two settings limit the tasks that share a key within the queue.
     if (before.key_concurrency, before.key_rate) != (after.key_concurrency, after.key_rate):
         key_limits.apply_queue_settings(ctx, keys.U32.pack(number))
     if before.pause != after.pause:
