@@ -36,10 +36,6 @@ from tq.store.txn import ReadTxn, Txn
 def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
     """Replace the schedules that a worker session declares from its app's code. Return an error or None for each.
 
-    During a deployment, workers can declare different definitions of one schedule, and the newest one takes effect.
-    Each definition is therefore stored under its digest, with the log position of its first declaration and the number
-    of sessions that declare it.
-
     The session's new declarations are counted before its old ones are removed. An unchanged definition thus never drops
     to zero sessions, and keeps its original position.
     """
@@ -75,10 +71,6 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
 
 
 def on_session_end(ctx: ApplyContext, session: bytes) -> None:
-    """Remove an ended worker session from the count of each schedule definition that its app declared.
-
-    A schedule may then switch to a definition that other workers still declare. The schedule itself is not deleted.
-    """
     declarations = _read_declarations(ctx.txn, session)
     if declarations:
         ctx.txn.delete(Table.KEYS, keys.declared_by(session))
@@ -100,11 +92,7 @@ def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
 
 
 def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
-    """Record that one worker session no longer declares these ``[schedule ID, definition digest]`` pairs.
-
-    Workers with different versions of an app can declare different definitions of one schedule. If this session was the
-    last to declare a definition, the schedule switches to the newest definition that other sessions still declare.
-    """
+    """Record that one worker session no longer declares these ``[schedule ID, definition digest]`` pairs."""
     for id, digest in declarations:
         # Subtract one session. The definition's row already exists, so no initial row is needed.
         is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
@@ -134,8 +122,7 @@ def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, delta: int, initial_row
 def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) -> TqError | None:
     """Switch schedule ``id`` to the newest of the definitions that workers currently declare for it.
 
-    The newest is the one that was first declared most recently. A schedule that an operator set manually is not
-    changed. Returns an error if the definition is rejected.
+    Return an error if the definition is rejected.
 
     A missing schedule is created only with ``may_create``, which is set for a new declaration. A worker's exit
     therefore does not bring back a schedule that an operator has removed.

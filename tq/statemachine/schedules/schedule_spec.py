@@ -147,7 +147,6 @@ def _check_task(name: str, value: object) -> None:
 
 
 def _check_for(form: Form | None) -> Callable[[str, object], None]:
-    """Return the function that validates a schedule option. ``form`` is the kind of value that the option takes."""
     match form:
         case Choice():
             return _choice_check(form.choices)
