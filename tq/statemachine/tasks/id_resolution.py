@@ -16,15 +16,11 @@ RootCause = tuple[bytes, str]
 
 
 def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
-    """Return ``spec`` with its dependencies (parents) redirected according to ``targets``, a map from old ID to new ID.
-
-    A parent is redirected if it turned out to be a duplicate of an existing task, or if a newer submission replaced it.
-    """
+    """Return ``spec`` with its dependencies redirected according to ``targets``, a map from old ID to new ID."""
     if not targets:
         return spec
     return spec._replace(
         depends_on=tuple(sorted({(targets.get(parent, parent), condition) for parent, condition in spec.depends_on})),
-        # Inputs are the parents whose results the task receives as arguments.
         inputs=tuple([(targets.get(parent, parent), parameter) for parent, parameter in spec.inputs]),
     )
 
@@ -39,9 +35,7 @@ class IdResolver:
         self._root_causes: dict[bytes, RootCause] = {}  # For each rejected ID, the item at fault and its error.
 
     def accept(self, id: bytes, target: bytes) -> None:
-        """Record that the item ``id`` was accepted as ``target``, which is the original task if the item is a
-        duplicate.
-        """
+        """Record that the item ``id`` was accepted as ``target``, which is the original if it is a duplicate."""
         self._actual_ids[id] = target
 
     def reject(self, id: bytes, message: str) -> None:
@@ -50,18 +44,12 @@ class IdResolver:
         self._root_causes.setdefault(id, (id, message))
 
     def reject_because_of(self, id: bytes, cause: RootCause) -> None:
-        """Mark an ID as rejected, unless another item with that ID was accepted.
-
-        ``cause`` is the ID and error message of the item at fault, such as a rejected dependency.
-        """
+        """Mark an ID as rejected, unless another item with that ID was accepted."""
         self._actual_ids.setdefault(id, None)
         self._root_causes[id] = cause
 
     def find_rejection(self, ids: Iterable[bytes]) -> RootCause | None:
-        """Return why the first rejected item among ``ids`` was rejected, or None if none of them was.
-
-        The result is the ID and error message of the item at fault, which may be one of that item's dependencies.
-        """
+        """Return why the first rejected item among ``ids`` was rejected, or None if none of them was."""
         # A rejected ID maps to None. An ID from outside this submission is not in the map, and counts as accepted.
         return next((self._root_causes[id] for id in ids if self._actual_ids.get(id, id) is None), None)
 
@@ -70,18 +58,11 @@ class IdResolver:
         return self._actual_ids.get(id)
 
     def resolve(self, id: bytes) -> bytes:
-        """Return the ID of the task or group that ``id`` now refers to.
-
-        A duplicate refers to its original. A task that debouncing has replaced refers to its replacement.
-        """
+        """Return the ID of the task or group that ``id`` now refers to."""
         return debounce.find_replacement(self._txn, self._actual_ids.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return ``{submitted ID: actual ID}`` for each of ``ids`` whose work is done by a task with a different ID.
-
-        That happens in two cases. If the submission was a duplicate, the actual task is the original. If newer
-        submissions have replaced the task (debouncing), the actual task is the latest replacement.
-        """
+        """Return ``{submitted ID: actual ID}`` for each of ``ids`` whose work is done by a task with a different ID."""
         originals = {id: original for id in ids if (original := self._actual_ids.get(id)) and original != id}
         replacements = debounce.find_replacements(self._txn, [originals.get(id, id) for id in ids])
         # The original of a duplicate may itself have been replaced.
