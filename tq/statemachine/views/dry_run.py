@@ -72,12 +72,7 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
 
 
 def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
-    """Apply a filter to tasks, given as ``(ID, stored header)``. Return the matching tasks and the number of tasks
-    checked.
-
-    Some filters also have to read a task's spec or history, and ``matcher`` counts those bytes. To limit the work for
-    one page, checking stops early once it has read ``PAGE_BYTES``.
-    """
+    """Return the matching tasks among ``(ID, header)`` pairs, and how many were checked before the page ended."""
     stop_bytes = matcher.spec_bytes + matcher.history_bytes + PAGE_BYTES
     tasks = []
     for checked, (id, raw) in enumerate(headers, 1):

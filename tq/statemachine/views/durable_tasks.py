@@ -59,7 +59,6 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
     counts = dict.fromkeys(DURABLE_STATUSES, 0)
     views: list[TaskView] = []
     cursor, read_bytes = None, 0
-    # Paused tasks have their own index, so listing only them needs no scan of all tasks.
     is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
     scan_before = None if query.with_counts else query.before  # Counting also covers the tasks of earlier pages.
     while True:
@@ -110,6 +109,5 @@ def _read_paused_ids(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], b
 
 
 def _matches(txn: ReadTxn, task: t.Task, query: DurableQuery) -> bool:
-    """Return whether a task passes the query's queue and type filters, and is in a queue that the caller may see."""
     queue, type_ = queue_and_type(txn, task)
     return queue in query.scope and query.queue in (None, queue) and query.type in (None, type_)

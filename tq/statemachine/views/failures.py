@@ -106,8 +106,7 @@ class FailureGroup:
     def add(self, failure: Failure) -> None:
         """Add a failure to the group's counts. The most recent failure becomes the group's example.
 
-        ``steps`` counts the failures in each period of ``STEP_MS``. ``compensated`` counts the dead tasks whose
-        work was undone, by their own compensations or by those of a parent.
+        ``compensated`` counts the dead tasks that were undone by their own compensations or by those of a parent.
         """
         if failure.is_dead:
             self.dead += 1
@@ -169,6 +168,7 @@ class FailureSearch:
     """One search for failures. ``is_complete`` means that every failed task was scanned.
 
     ``cache`` holds the previous search's results by index key, with None for a task that is not a failure.
+    ``next_cache`` collects this search's results for the next one.
     """
 
     cache: Mapping[bytes, Failure | None] = attrs.field(factory=dict)
@@ -180,9 +180,6 @@ class FailureSearch:
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
         """Group the dead tasks and the tasks that await a retry by their error, and store the result in ``groups``.
-
-        Failures from the previous search (``cache``) are reused unless they may have changed. This search's failures
-        are collected in ``next_cache`` for the next one.
 
         This generator yields periodically so that it does not block the broker. The state may change at each yield.
         """
@@ -196,7 +193,6 @@ class FailureSearch:
                     self.is_complete = False
                     break
                 failure = self.cache.get(key)
-                # A cached None means that the task has no failure to report.
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                     if failure is not None and failure.unique_hash:
@@ -218,10 +214,6 @@ class FailureSearch:
                 yield
 
     def _add(self, failure: Failure) -> None:
-        """Add a failure to the group of its kind.
-
-        If that would create too many groups, the failure is dropped and the search is marked as incomplete.
-        """
         group = self.groups.get(failure.kind)
         if group is None:
             if len(self.groups) == GROUPS_MAX:
@@ -254,8 +246,7 @@ def _read_failure(
     place = error_location(traceback, state_format)
     kind = (queue, type_, error_type, place)  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
-    # The steps of a dead task may be compensated (`is_undone`) later. Its failure would then change, so the next search
-    # must read it again.
+    # The steps of a dead task may still be compensated later.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
     is_undone_child = is_dead and compensated_children.find_compensation(txn, task, undo_cache) is not None
     is_retry_unsafe = is_undone_child and not steps.is_undone and not compensated_children.is_enforced(txn)

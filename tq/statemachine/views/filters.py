@@ -129,7 +129,6 @@ class Filter:
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
-            # The oldest format has room for only one ``state``. Later formats added the list ``states``.
             _parse_state_numbers([state] if state is not None else states),
             _check_string("queue", queue),
             _check_string("type", type_),
@@ -154,11 +153,7 @@ class Filter:
         return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
-        """Return the filter as the array that a log command stores.
-
-        Later log formats added fields at the end, such as the error's location (``place``). Unused fields are left off,
-        so that older nodes can apply the command whenever possible.
-        """
+        """Return the shortest command array that holds the filter, so that older nodes can apply it if possible."""
         states = None if self.states is None else [int(state) for state in self.states]
         # The oldest format has room for only one state. Several states go into a list among the added fields.
         single_state = states[0] if states is not None and len(states) == 1 else None
@@ -224,8 +219,7 @@ class Matcher:
         self.interrupted: SearchPosition | None = None
         self._can_interrupt = can_interrupt
         self._resume = resume
-        # Some filters must read a task's attempt history, or its spec (the task as submitted, with tags and payload).
-        # These counters track such reads, so that callers can limit their work.
+        # These count the reads beyond the header, so that callers can limit their work.
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
@@ -265,7 +259,8 @@ class Matcher:
         self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
         self._state_format = format_version.load(txn)
-        # In newer state formats, a task that failed without a handler error still matches errors such as WorkerLost.
+        # In newer state formats, a task that failed without a handler error, for example at its deadline, has an error
+        # that is derived from its final state and reason.
         self._derives_errors_from_state = self._state_format >= END_ERRORS_FORMAT
         self._needs_more_than_header = (
             self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
@@ -297,8 +292,6 @@ class Matcher:
             return False
         if self._is_key_held is not None and self._has_other_key_holder(id, raw) != self._is_key_held:
             return False
-        # Filters on the worker, error, tags or payload must read more of the task. ``_may_match`` first rules out tasks
-        # cheaply.
         return not self._needs_more_than_header or (
             self._may_match(raw) and self._matches_history_and_spec(t.unpack(id, raw))
         )
@@ -331,8 +324,6 @@ class Matcher:
           a worker.
         """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
-        # ``_derives_errors_from_state`` means that a failed task without a history has an implied error, such as
-        # WorkerLost.
         has_error = has_history or (self._derives_errors_from_state and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
         if (self._error is not None or self._location is not None) and not has_error:
             return False
@@ -341,11 +332,6 @@ class Matcher:
         return has_history or not self._has_worker_filter
 
     def _matches_history_and_spec(self, task: t.Task) -> bool:
-        """Return whether a task passes the parts of the filter that need more than its header.
-
-        The worker and the last error are looked up in the attempt history. The tags and the payload are looked up in
-        the spec, which is the task as it was submitted.
-        """
         if self._has_worker_filter and not self._matches_worker(task):
             return False
         if (self._error is not None or self._location is not None) and not self._matches_last_error(task):
@@ -358,8 +344,6 @@ class Matcher:
         The header identifies the worker of a running or completed task. For any other task, the latest attempt in the
         history is used. History rows for rejected stale reports are not attempts.
         """
-        # ``task.session`` is set if the header identifies a worker. The filter gives either a session ID or a worker
-        # name.
         if task.session:
             return task.session == self._session if self._session is not None else task.worker == self._worker
         if self._worker is None:
@@ -370,11 +354,6 @@ class Matcher:
         return False
 
     def _matches_last_error(self, task: t.Task) -> bool:
-        """Return whether the task's latest error matches the filter.
-
-        A task can fail without an error from its handler, for example at its deadline. In newer state formats, an error
-        is then derived from its final state and reason.
-        """
         for row in self._read_history(task):
             if row[history.ROW_ERROR] is not None:
                 return self._matches_error(row[history.ROW_ERROR])
@@ -389,14 +368,10 @@ class Matcher:
         kind, _message, traceback = error
         if self._location is not None and error_location(traceback, self._state_format) != self._location:
             return False
-        # The filter may omit the class's module. ``_error_suffix`` is the filter's class name with a leading dot.
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
 
     def _read_history(self, task: t.Task) -> Iterator[list[Any]]:
-        """Yield the rows of a task's attempt history, newest first.
-
-        Each read is counted, so that the matcher's caller can limit the work of one request.
-        """
+        """Yield the rows of a task's attempt history, newest first."""
         for row, size in history.read_rows_lazily(self._txn, task, is_reversed=True):
             self.row_reads += 1
             self.history_bytes += size
@@ -405,9 +380,7 @@ class Matcher:
     def _matches_spec(self, task: t.Task) -> bool:
         """Return whether a task's tags and payload match the filter.
 
-        Both are stored in the task's spec, which is the encoded task as it was submitted. The spec is searched as raw
-        bytes first, which rules out most tasks without parsing it. ``_payload_needles`` are the forms that the search
-        text can take in a payload.
+        The spec is searched as raw bytes first, which rules out most tasks without parsing it.
         """
         raw = self._txn.get(Table.SPECS, task.id)
         if raw is None:

@@ -156,7 +156,6 @@ def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[TaskView | None, 
 
 
 def _purged_view(id: bytes, group_id: bytes) -> TaskView:
-    """Return the view of a member that was purged."""
     return {
         "id": id,
         "type": "",
@@ -231,7 +230,6 @@ def _read_state(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return t.state_of(raw), t.reason_of(raw)
-    # The member is not a task, so it may be a nested group.
     nested_group = group.read(txn, id)
     return None if nested_group is None else (nested_group.state, nested_group.reason)
 

@@ -32,6 +32,7 @@ _ERRORS_BY_OUTCOME: Final = {
     history.CRASHED: ["WorkerLost", "the attempt's process crashed, or its lease expired"],
     history.DEADLINE: ["DeadlinePassed", "the task's deadline passed while the attempt was running"],
 }
+"""The outcomes for which log lines are kept, because they have no traceback."""
 
 
 def note_key(id: bytes, fence: int | str) -> str:
@@ -53,7 +54,6 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
         return {}
     rows = [row for row, _size in history.read_rows_lazily(txn, task, is_reversed=True)]
     is_running = task.state is State.RUNNING and task.fence == fence
-    # ``_ERRORS_BY_OUTCOME`` has exactly the outcomes for which log lines are kept.
     if not is_running and not any(
         row[history.ROW_FENCE] == fence and row[history.ROW_KIND] in _ERRORS_BY_OUTCOME for row in rows
     ):
@@ -63,10 +63,7 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
 
 
 def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
-    """Return the key-value store keys that still hold the log lines of a purged task.
-
-    There is one key per attempt, named after its fencing token, and one key for the list of those tokens.
-    """
+    """Return the key-value store keys that still hold the log lines of a purged task."""
     note = key_values.read(txn, note_key(id, _FENCE_LIST))
     if note is None:
         return []
@@ -113,10 +110,6 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
 
 
 def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
-    """Return the stored last log lines of the attempt with the fencing token ``fence``, or None.
-
-    Lines are read only if the ``outcome`` is one that has no traceback, such as a timeout or a crash.
-    """
     note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS_BY_OUTCOME else None
     # The entry in the key-value store is (log index, value).
     return None if note is None else note[1].decode()
