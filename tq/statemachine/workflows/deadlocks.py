@@ -29,10 +29,7 @@ VISITS_MAX: Final = 100
 
 
 class DeadlockDetector:
-    """Finds out whether a task or group would wait for itself if it waited for certain other items.
-
-    ``waiters`` holds the item itself and everything that waits for it.
-    """
+    """Finds out whether a task or group would wait for itself if it waited for certain other items."""
 
     def __init__(self, txn: ReadTxn, id: bytes, *, includes_running_parents: bool = False) -> None:
         """Find the *waiters*: the task or group ``id``, and all unfinished tasks and groups that wait for it.
@@ -68,12 +65,7 @@ class DeadlockDetector:
                     remaining.append(parent)
 
     def find_deadlock(self, *ids: bytes) -> stored_text.Message | None:
-        """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None.
-
-        The search follows everything that ``ids`` wait for, up to a fixed number of items. There is a deadlock if it
-        reaches one of ``self.waiters``, which are the task itself and the items that wait for it. There is also one if
-        it reaches a task that needs an order key that one of those waiters holds.
-        """
+        """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None."""
         seen: set[bytes] = set()
         remaining = list(reversed(ids))
         visits_max = VISITS_MAX + len(ids) - 1  # Each additional ID gets one more visit.
@@ -107,9 +99,8 @@ class DeadlockDetector:
     def _find_order_key_deadlock(self, ids: set[bytes]) -> stored_text.Message | None:
         """Describe a deadlock on an order key, or return None if none is found.
 
-        Tasks with the same order key run one at a time. There is a deadlock if one of ``ids``, or a member of one of
-        these groups, is queued behind a key holder that would be waiting for it. Only the last tasks queued for each
-        key are checked.
+        There is one if any of ``ids``, or a member of one of these groups, is queued behind a waiter that holds the
+        key. Only the last tasks queued for each key are checked.
         """
         for order_key_id, holder in self.order_key_holders.items():
             prefix = keys.limit_order(order_key_id)
@@ -122,7 +113,6 @@ class DeadlockDetector:
     def _is_member_of(self, task: bytes, ids: set[bytes]) -> bool:
         """Return whether an unfinished task belongs to one of the groups ``ids``, directly or through nested groups."""
         item = _read_unfinished(self._txn, task)
-        # ``item.member`` describes the membership of a task or group in its enclosing group, if it has one.
         while item is not None and item.member is not None:
             if item.member.group in ids:
                 return True
@@ -130,14 +120,7 @@ class DeadlockDetector:
         return False
 
     def find_holder(self, queue: int | None, key: str | None) -> bytes | None:
-        """Return the ID of a task that has the order key ``key`` in ``queue`` and waits for this detector's task, or
-        None.
-
-        The detector's own task counts too. Tasks with the same order key run one at a time, so the returned task blocks
-        later tasks with that key.
-
-        ``order_key_holders`` is indexed by an ID that is derived from the queue and the key.
-        """
+        """Return the waiter that holds this order key, which may be the detector's own task, or None."""
         return (
             None
             if queue is None or key is None
@@ -146,11 +129,9 @@ class DeadlockDetector:
 
 
 def _order_key_held(id: bytes, key: str | None, holder: bytes) -> stored_text.Message:
-    """Return the deadlock description for a task ``id`` that needs the order key of ``holder``."""
     return stored_text.ORDER_KEY_HELD(id=id.hex(), key=repr(key), holder=holder.hex())
 
 
 def _read_unfinished(txn: ReadTxn, id: bytes) -> Task | Group | None:
-    """Return the task or group with this ID, or None if it has finished or does not exist."""
     item = t.read_task(txn, id) or group.read(txn, id)
     return None if item is None or item.state in FINAL_STATES else item

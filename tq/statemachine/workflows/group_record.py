@@ -97,11 +97,7 @@ class Group:
 
     @property
     def unfinished_count(self) -> int:
-        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress.
-
-        Retrying a large group takes several log entries. Such a retry counts as unfinished until it has processed every
-        member, so that the group cannot finish before then.
-        """
+        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress."""
         return (
             sum([self.counts[state] for state in UNFINISHED_STATES])
             + self.counts[STEP_UNFINISHED]

@@ -45,8 +45,7 @@ SCANNED_MAX: Final = 100
 def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
     """Return the results that the task's next attempt receives, as ``(ID of the source, parameter name)`` pairs.
 
-    These are normally the results of its parents. However, an earlier attempt may have *delegated* to another task or
-    group, whose result is to become this task's own. The next attempt then receives only that result.
+    These are the results of its parents, or only that of its delegate if an earlier attempt has delegated.
     """
     if not task.flags & t.HAS_PARENTS:
         return ()
@@ -118,7 +117,6 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     # they would give its steps the same IDs as in its earlier runs. Every such task has the flag
     # `HAS_EXTENDED_OPTIONS`, so checking the flag first saves the lookup for most tasks.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
-    # `is_durable` means that the step history has records that only newer workers can replay.
     if header.is_durable or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE
     elif header.record_count:
@@ -130,20 +128,14 @@ def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
     """Store which parents' results a task receives, and register the task as a consumer so that they are retained."""
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
     txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _parameter in inputs])
-    # These parents are needed again, so delete the times at which they had stopped being needed.
     txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _parameter in inputs]))
 
 
 def save_delegate(txn: Txn, id: bytes, delegate_id: bytes, parameter: str) -> None:
-    """Record that task ``id`` delegated its result to ``delegate_id``, whose result is now retained for it.
-
-    The task's next run receives that result under the name ``parameter``.
-    """
-    # This row names the delegate.
+    """Record that task ``id`` delegated its result to ``delegate_id``, whose result is now retained for it."""
     txn.put(Table.KEYS, keys.followed(id), cbor.dumps([delegate_id, parameter]))
-    # This row marks the delegate's result as needed, which keeps it from expiring.
     txn.put(Table.KEYS, keys.input_consumer(delegate_id, id), b"")
-    txn.delete(Table.KEYS, keys.freed(delegate_id))  # This was the time at which its result had stopped being needed.
+    txn.delete(Table.KEYS, keys.freed(delegate_id))
 
 
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
@@ -155,7 +147,6 @@ def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
         delegate_id, _parameter = delegated
         parents.append(delegate_id)
     for parent in dict.fromkeys(parents if watched is None else [*parents, watched]):
-        # Each task that needs a parent's result (a consumer) has one such row.
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
             unneeded.append(parent)
     return unneeded
@@ -206,7 +197,7 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
 
     Two kinds of task prevent the purge:
 
-    - A task that needs the result of ``id``. If ``id`` did not complete, tasks that were skipped do not count.
+    - A task that needs the result of ``id``. If ``id`` did not complete, skipped tasks do not count: they will not run.
     - An unfinished durable task that submitted ``id`` or waits for it.
 
     State formats before WORKFLOW_RULES_FORMAT check only whether any task needs the result.
@@ -215,7 +206,6 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
         return find_consumer(txn, id)
     if state is State.COMPLETED:
         return find_consumer(txn, id) or _find_durable_owner(txn, id)
-    # `id` did not complete, so some of the tasks that wanted its result (consumers) were skipped and will not run.
     consumers = [(consumer, txn.get(Table.TASKS, consumer)) for consumer in list_consumers(txn, id, SCANNED_MAX)]
     blocker = next(
         (consumer for consumer, raw in consumers if raw is None or t.state_of(raw) is not State.SKIPPED), None
@@ -224,9 +214,7 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
 
 
 def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return the ID of an unfinished durable task that submitted the task or group ``id``, or that last waited for it.
-
-    Return None if there is no such task.
+    """Return an unfinished durable task that submitted the task or group ``id``, or last waited for it, or None.
 
     A submitted task has a row with the value KEPT_FOR that names its submitter. A group has no such row, so its first
     member is checked instead, through any nested groups.

@@ -52,12 +52,8 @@ _WORKFLOW_FLAGS: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
     """Return a task or group that still needs this finished item, directly or transitively, or None.
 
-    An item is needed by its dependents, its group, and the durable task that submitted or awaited it. This is a bounded
-    breadth-first search for such a referrer that is unfinished or within its own retention. Results are cached for the
-    items on the way.
-
-    ``is_over_capacity`` applies the stricter rule for when too many finished tasks are stored: only unfinished and dead
-    referrers count.
+    The search is breadth-first, and its result is cached for the items on the way. ``is_over_capacity`` means that too
+    many finished tasks are stored.
     """
     # Nothing can refer to a task that has no dependents, no dependencies and no group.
     if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
@@ -88,20 +84,14 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
 
 
 def _load(ctx: ApplyContext, id: bytes) -> Task | Group | None:
-    """Return the task or group with this ID, or None if it does not exist.
-
-    One log entry may read only a limited amount of data, and each call counts toward that limit.
-    """
     ctx.read_bytes += VISIT_COST_BYTES
-    # Look for a task, then for a group that this log entry has already loaded, and then for a stored group.
     return load(ctx, id) or ctx.groups.get(id) or group.read(ctx.txn, id)
 
 
 def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
     """Return the outermost group that contains this task or group, or None if no group contains it.
 
-    Members are kept until their group is purged, and groups can be nested. A group whose purge has already begun no
-    longer keeps its members, so that group and the groups around it are ignored.
+    A group whose purge has begun no longer keeps its members, so that group and the groups around it are ignored.
     """
     outermost = None
     while item.member is not None:
@@ -115,9 +105,7 @@ def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
 def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity: bool) -> bool:
     """Return whether ``referrer`` must still be stored, so that the tasks and groups it needs must be stored too.
 
-    That is the case while it is unfinished, or until its retention period ends. When too many finished tasks are stored
-    (``is_over_capacity``), the retention period counts only for dead tasks and groups, which an operator may still
-    retry.
+    A dead referrer counts even with ``is_over_capacity``, because an operator may still retry it.
     """
     if referrer.state not in FINAL_STATES:
         return True
@@ -127,12 +115,7 @@ def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity:
 
 
 def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
-    """Return the IDs of the tasks and groups that directly need ``item``, and so may keep it from being purged.
-
-    These are the tasks that depend on it or receive its result, its group, and the durable task that submitted it. If
-    the item was skipped because a dependency failed, that dependency is included too, because retrying the dependency
-    restores the item.
-    """
+    """Return the IDs of the tasks and groups that directly need ``item``, and so may keep it from being purged."""
     txn = ctx.txn
     prefix = keys.dependent(item.id)
     # An earlier run does not retain a promise that ended without a value, so that a later run can use its key again.
