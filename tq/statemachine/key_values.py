@@ -57,8 +57,7 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
     ``body`` is the value to set, or the member to count. Counting returns the member's position in arrival order. The
     other actions return 1 if the key existed, and 0 otherwise.
 
-    ``rank`` is an optional number that decides between competing writers, whatever their order. If the stored value has
-    a higher rank, nothing changes and the result is NOTE_UNCHANGED.
+    If the stored value has a higher ``rank``, nothing changes and the result is NOTE_UNCHANGED.
     """
     until_ms = ctx.time_ms + ttl_ms
     key_hash = keys.hash_key(key)
@@ -120,7 +119,6 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
     row = _read(txn, keys.hash_key(key))
     if row is None:
         return None
-    # A row can end with a rank, which decides between competing writes and is not needed here.
     _expiry_ms, log_index, value, *_rank = row
     return log_index, value if value.__class__ is bytes else b"%d" % value
 
@@ -140,11 +138,7 @@ def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:
 
 
 def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, *value: object) -> None:
-    """Store a key's row as ``[expiry time, log index, *value]``, and add the key to the index of expiry times.
-
-    ``value`` is the value, optionally followed by its rank among competing writes. ``existing`` is the row that is
-    being replaced, if any. Its entry in the expiry index is removed.
-    """
+    """Store a note and its expiry row in place of ``existing``. ``value`` may be followed by a rank."""
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
         ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
@@ -155,7 +149,6 @@ def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: i
 
 
 def _remove(ctx: ApplyContext, key_hash: bytes, existing: Row) -> None:
-    """Delete a key's row (``existing``), and its entry in the index of expiry times. A row starts with that time."""
     ctx.txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
     ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
     ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)

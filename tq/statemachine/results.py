@@ -104,11 +104,7 @@ class ApplyResult:
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:
-        """The leases that this entry has granted, each as ``(task ID, fencing token, worker session)``.
-
-        ``grant_runs`` stores them compactly. The tasks of one claim have consecutive fencing tokens, so only the first
-        token is stored.
-        """
+        """The leases that this entry has granted, each as ``(task ID, fencing token, worker session)``."""
         return [
             (id, fence, session)
             for session, first_fence, ids in self.grant_runs
