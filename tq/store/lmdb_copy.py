@@ -53,9 +53,6 @@ class LmdbCopy:
     """A byte stream of the store's last checkpoint, which LMDB writes to a pipe on a background thread.
 
     This implements ``StoreCopy``. The store's thread creates and aborts it, and one other thread may read it.
-
-    Attributes:
-        applied_index: the index of the checkpoint being copied.
     """
 
     def __init__(
@@ -185,7 +182,6 @@ class LmdbCopy:
             self._thread, self._error, self._is_complete = None, None, False
 
     def _start(self) -> None:
-        """Create the pipe, and start the thread that writes the copy to it."""
         with ExitStack() as cleanup:
             pipe, write_end = os.pipe()
             cleanup.callback(os.close, pipe)
@@ -201,9 +197,7 @@ class LmdbCopy:
         self._pipe, self._thread = pipe, thread
 
     def _copy(self, write_end: int) -> None:
-        """Write a compacted copy of the database to the pipe. This runs on the copying thread, and ``read`` reports
-        errors.
-        """
+        """Write the copy to the pipe. This runs on the copying thread, and ``read`` reports its errors."""
         try:
             self._environment.copyfd(write_end, compact=True, txn=self._txn)
             self._is_complete = True
