@@ -1,1 +1,1 @@
-"""Authentication of clients."""
+"""Authentication of clients by API key, login token or password. Start with ``authentication.py``."""

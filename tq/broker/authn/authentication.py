@@ -64,7 +64,6 @@ REJECTION_LOG_INTERVAL_MS: Final = 1_000
 
 
 def no_admin_keys() -> Sequence[ApiKey]:
-    """Return no keys. This is the ``AdminKeys`` of a node without an admin key file."""
     return ()
 
 
@@ -83,12 +82,10 @@ class Authenticator:
         secrets: Sequence[bytes],
         handle_request: Callable[[Requester, m.Message], None],
     ) -> None:
-        """Create an authenticator that has no connections yet.
+        """Create an authenticator.
 
-        ``secrets`` are the cluster secrets that sign login tokens.
-
-        This node's copy of the API keys may be out of date, so it catches up with the leader before it rejects a key.
-        It sends the request for that through ``handle_request``, the broker's handler for client requests.
+        ``secrets`` are the cluster secrets that sign login tokens. ``handle_request`` is the broker's request handler,
+        through which this node catches up with the leader.
         """
         clock, random = context.clock, context.random
         self.is_required = context.config.requires_api_keys
@@ -119,9 +116,7 @@ class Authenticator:
     ) -> None:
         """Authenticate a new connection from the credential in its HELLO message, and then call ``on_success``.
 
-        The credential is an API key, a login token, a name with a password, or nothing. This node's copy of the keys
-        may be out of date. Before it rejects a credential that it does not recognize, it therefore catches up with the
-        leader and checks again. Such a late rejection is sent to the client instead of being raised.
+        A rejection that follows catching up with the leader is sent to the client instead of being raised.
 
         Raises:
             Unauthenticated: A required key is missing, or the key is malformed.
@@ -141,11 +136,7 @@ class Authenticator:
             return
 
         def accept_client(principal: Principal, admin_key: ApiKey | None = None) -> None:
-            """Give the connection its identity, and report success.
-
-            The connection's login token and ``admin_key``, its entry in the admin key file, are recorded so that the
-            connection is closed when the token expires or the entry is removed.
-            """
+            """Register the connection, so that it is closed when its credential becomes invalid, and report success."""
             self._register(requester, principal)
             if isinstance(key, Login) and not requester.is_closed:
                 self._logins[requester] = key
@@ -180,8 +171,7 @@ class Authenticator:
     ) -> None:
         """Check a name and password in the background. If they are correct, pass the identity to ``accept_client``.
 
-        This node's copy of the keys may be out of date. If the name is unknown or the password is wrong, it therefore
-        catches up with the leader, and calls this method again with ``is_caught_up``. Only then is the client rejected.
+        Before it rejects the client, this method catches up with the leader and calls itself with ``is_caught_up``.
 
         ``failed_hash`` is the stored hash that the password has already failed to match. The slow check is repeated
         only if the stored hash has changed.
@@ -258,7 +248,6 @@ class Authenticator:
         )
 
     def close_expired_logins(self) -> None:
-        """Close the connections whose login token has expired."""
         for requester, login in list(self._logins.items()):
             if self._signer.has_expired(login):
                 requester.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
@@ -302,13 +291,9 @@ class Authenticator:
             self._unlogged_rejections, self._next_log_ms = 0, now_ms + REJECTION_LOG_INTERVAL_MS
 
     def _resolve(self, key: ApiKey | Login) -> tuple[Principal | None, ApiKey | None]:
-        """Return the identity and permissions (the principal) for an API key or login token, and its admin key.
+        """Look up a credential in this node's state, or else in the admin key file.
 
-        The principal is None if the credential is invalid. The admin key is the matching key in the admin key file, or
-        None if the credential is not from that file.
-
-        This checks this node's copy of the stored API keys, which may be out of date. An ID that is not among them is
-        looked up in the admin key file.
+        Return the principal, which is None if the credential is invalid, and the matching admin key, if there is one.
         """
         stored_key = self._keyring.keys.get(key.id)
         if stored_key is not None:
@@ -322,7 +307,6 @@ class Authenticator:
         return (ADMIN_KEY_FILE_CLIENT, admin_keys[0]) if admin_keys else (None, None)
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
-        """Return the keys in the admin key file that match this API key, or for which this login token was signed."""
         return [
             admin_key
             for admin_key in self._admin_keys()
@@ -338,12 +322,9 @@ class Authenticator:
     def authenticate_relayed(self, requester: Requester, relayed_id: PrincipalId) -> None:
         """Set the identity and rights of a client whose requests another node has authenticated and forwarded.
 
-        ``relayed_id`` is an API key ID, or a constant for a client without a stored key. The key is looked up again
-        here, so a client with an unknown, expired or revoked key gets no permissions.
+        The key is looked up again here, so a client with an unknown, expired or revoked key gets no permissions.
         """
         stored_key = self._keyring.keys.get(relayed_id)
-        # The three constants stand for a client that used the admin key file, a client without a key in a cluster that
-        # requires none, and a client without a key on the forwarding node's own machine.
         if relayed_id == FILE_ADMIN_ID:
             requester.principal = ADMIN_KEY_FILE_CLIENT
         elif relayed_id == ANONYMOUS_ID and not self.is_required:
@@ -406,15 +387,10 @@ class Authenticator:
         requester.principal = principal
         key_id = principal_id(principal)
         if not requester.is_closed:
-            # Connections are listed by key, so that they can be closed when the key is revoked. The inner dict is an
-            # ordered set.
             self._requesters.setdefault(key_id, {})[requester] = None
-            # ``on_close`` holds the callbacks that run when the connection closes, each under a key that identifies its
-            # owner.
             requester.on_close[self] = lambda: self._unregister(requester, key_id)
 
     def _unregister(self, requester: Requester, key_id: PrincipalId) -> None:
-        """Stop tracking a closed connection, and record the current time as the last use of its API key."""
         connections = self._requesters[key_id]
         del connections[requester]
         if not connections:
@@ -466,11 +442,6 @@ def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
 
 
 def principal_id(principal: Principal) -> PrincipalId:
-    """Return the ID by which this node tells other nodes who an authenticated client (a principal) is.
-
-    That is normally the ID of the client's API key. A client that used the admin key file or no key at all has no key
-    in the cluster's state, so a constant identifies its kind instead.
-    """
     if principal is ADMIN_KEY_FILE_CLIENT:
         return FILE_ADMIN_ID
     if principal is KEYLESS_LOCAL_CLIENT:
@@ -479,10 +450,7 @@ def principal_id(principal: Principal) -> PrincipalId:
 
 
 def is_exempt(config: Config, requester: Requester) -> bool:
-    """Return whether this client may connect without an API key, because it runs on the broker's own machine.
-
-    The setting ``auth.required = "elsewhere"`` means that only clients on other machines need a key.
-    """
+    """Return whether this client may connect without an API key, because it runs on the broker's own machine."""
     return config.auth.required == "elsewhere" and requester.is_local
 
 
@@ -506,19 +474,17 @@ def parse_credential(auth: list[Any] | None) -> ApiKey | PasswordKey | Login | N
 
 
 def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]) -> bool:
-    """Return whether ``key`` is one of the keys in the admin key file."""
     # Unlike ``any``, the list compares every key, so the time taken does not reveal which one matched.
     return isinstance(key, ApiKey) and True in [key.matches_hash(admin_key.hash) for admin_key in admin_keys]
 
 
 def _has_secret(key: ApiKey, stored_key: StoredKey) -> bool:
-    """Return whether the secret that the client presented matches any secret of the stored API key."""
     # Unlike ``any``, the list compares every secret, so the time taken does not reveal which one matched.
     return True in [key.matches_hash(secret_hash) for _, secret_hash, _ in stored_key.secrets]
 
 
 def _principal_for(key: StoredKey, secret: bytes) -> Principal:
-    """Build a client's identity and rights from its stored API key. ``secret`` is the hash of the presented secret."""
+    """Build a principal from a stored API key. ``secret`` is the hash of the presented secret."""
     return Principal(key.name, key.id, from_names(key.permissions), QueueScope(key.queues), key.rate, secret)
 
 

@@ -12,8 +12,6 @@ RANDOM_SECRET_BYTES = 32
 
 
 class LoginSigner:
-    """The signer and verifier of one cluster's temporary login tokens."""
-
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes], clock: Clock, random: Random) -> None:
         """Create a signer that signs with the first of the cluster's ``secrets``, and accepts tokens signed with any.
 
@@ -27,22 +25,15 @@ class LoginSigner:
     def sign(self, key_id: str, secret_hash: bytes) -> Login:
         """Create a temporary login token for a client that has authenticated with the API key ``key_id``.
 
-        The token is signed with the cluster's secret, so that every node can verify it. The signature also covers
-        ``secret_hash``, the hash of the API key's own secret.
+        The signature covers ``secret_hash``, so the token becomes invalid once the API key no longer has that secret.
         """
         # A single node has no cluster secret, so it generates one. Its tokens become invalid when the process exits.
         self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
         expires_ms = self._clock.wall_ms() + logins.LOGIN_MS
-        # The first cluster secret is the one for signing. Covering ``secret_hash`` makes the token invalid once the API
-        # key no longer has that secret.
         return logins.new(self._cluster_id, key_id, expires_ms, self._secrets[0], secret_hash)
 
     def is_valid(self, login: Login, secret_hash: bytes) -> bool:
-        """Return whether a login token has not expired and was signed with one of the cluster's secrets.
-
-        ``secret_hash`` is the hash of the secret of the API key that the token stands for. The signature covers that
-        hash, so the token is valid only together with it.
-        """
+        """Return whether a login token has not expired and was signed with one of the cluster's secrets."""
         # Unlike ``any``, the list checks every secret, so the time taken does not reveal which one matched.
         return not self.has_expired(login) and True in [
             login.is_signed_with(secret, secret_hash) for secret in self._secrets

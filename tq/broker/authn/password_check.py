@@ -57,8 +57,6 @@ class PasswordChecker:
 
     def check(self, secret: str, secret_hash: bytes, done: ResultCallback) -> None:
         """Check a password against its hash. Call ``done`` once, immediately or from a later ``tick``."""
-        # The real check is slow, so ``_verified`` caches each correct password as a fast salted hash (a fingerprint).
-        # The salt is generated on first use.
         self._salt = self._salt or self._random.bytes(32)
         if hmac.compare_digest(self._verified.get(secret_hash, b""), self._fingerprint(secret)):
             done(True)
@@ -74,12 +72,9 @@ class PasswordChecker:
         if self._current is not None and has_finished:
             secret, secret_hash, done, started_ms = self._current
             self._current = None
-            # The background thread has stored the check's result in ``_was_correct``. A correct password is cached as a
-            # fast hash, so that it needs no second slow check.
             if self._was_correct:
                 self._verified[secret_hash] = self._fingerprint(secret)
             else:
-                # Pause after a wrong password, so that password guessing gets at most a tenth of a CPU.
                 self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - started_ms)
             done(self._was_correct)
         while self._pending and now_ms - self._pending[0].since_ms >= QUEUE_TIMEOUT_MS:
@@ -93,7 +88,6 @@ class PasswordChecker:
         self._background.close()
 
     def _verify_in_thread(self, secret: str, secret_hash: bytes) -> None:
-        """Run the slow password check on the background thread, and store the result for ``tick`` to deliver."""
         self._was_correct = self._verify(secret, secret_hash)
 
     def _fingerprint(self, secret: str) -> bytes:

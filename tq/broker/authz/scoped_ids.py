@@ -54,9 +54,8 @@ def find_conflicting_specs(
 ) -> dict[int, TqError]:
     """Return errors, by position, for the submitted tasks whose ID or unique key belongs to a hidden task.
 
-    A task is hidden if it is in a queue that the caller's API key may not see. Removing it from the response is not
-    enough. The state machine treats the submitted task as a duplicate of the hidden one, so its dependents in the same
-    request would depend on the hidden task and receive its result.
+    Removing the hidden task from the response is not enough. The state machine treats the submitted task as its
+    duplicate, so dependents in the same request would depend on the hidden task and receive its result.
     """
     return {
         position: name_conflict()

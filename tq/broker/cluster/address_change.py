@@ -50,18 +50,12 @@ class AddressAnnouncer:
         self._next_announce_ms = 0
         # This node's item in the list of cluster nodes, or None if it is not listed.
         own_entry = self._address_book.own_entry
-        # This node's configured peer and client addresses, encoded as CBOR.
         self._encoded_own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
-        # The same value as saved in the data directory. A difference means that the node has moved.
+        # A difference from the saved address means that the node has moved.
         self._saved_address = UNKNOWN_ADDRESS if own_entry is None else self._load_saved_address()
 
     def announce_to(self, peer: str) -> None:
-        """Send this node's addresses to a reachable peer, if the peer might have outdated ones.
-
-        There are two such cases. This node's addresses may have changed without being in the Raft log yet. Or they are
-        in the log, and a lagging peer may lack that entry. In all other cases, peers take the addresses from their own
-        configuration.
-        """
+        """Send this node's addresses to a reachable peer, if the peer might have outdated ones."""
         if self._is_own_change_unlogged or self._is_in_log:
             peer_and_client_address = cbor.loads(self._encoded_own_address)
             message = notices.encode(Notice.ADDRESS, {"listens": peer_and_client_address})
@@ -70,17 +64,11 @@ class AddressAnnouncer:
     def on_notice(self, peer: str, message: bytes) -> None:
         """Record the addresses that the node ``peer`` has announced. Raise ProtocolError if the notice is malformed."""
         entry = parse_address_notice(peer, message)
-        # This returns True if an address has changed. `entry.peer` is the address for connections between nodes.
         if self._address_book.update_address(entry):
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
-        """Do the periodic work: announce this node's address when that is due, and record address changes on the
-        leader.
-
-        If any node's address has changed and the Raft log does not have the new one yet, the leader proposes an entry
-        with the addresses of all nodes.
-        """
+        """Announce this node's address when that is due. On the leader, record address changes in the log."""
         context = self._context
         if context.clock.monotonic_ms() >= self._next_announce_ms:
             self._next_announce_ms = context.clock.monotonic_ms() + ANNOUNCE_INTERVAL_MS
@@ -110,17 +98,13 @@ class AddressAnnouncer:
 
     @property
     def _is_own_change_unlogged(self) -> bool:
-        """Whether this node's address differs from the one saved in its data directory, and the Raft log has no address
-        for the node.
-        """
         return self._encoded_own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:
-        """Return this node's address as saved in its data directory, which shows whether the address has changed since.
+        """Return the address that is saved in the data directory, and create the file if it is missing.
 
-        If the file is missing, it is created. A node that was already a member lacks the file only because an older
-        version created its directory, so it saves its current address. A new node may be replacing one on another
-        machine, so it must announce its address. It saves ``UNKNOWN_ADDRESS``, which differs from every real address.
+        A member lacks the file only if an older version created its directory, so it saves its current address. A new
+        node saves ``UNKNOWN_ADDRESS``, which differs from every real address.
         """
         disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:
@@ -136,10 +120,7 @@ class AddressAnnouncer:
 
 
 def parse_address_notice(peer: str, message: bytes) -> PeerEntry:
-    """Return the addresses on which a node listens for peers and for clients, from the notice that it sent.
-
-    Raise ProtocolError if the notice is malformed.
-    """
+    """Return the addresses that a node has announced. Raise ProtocolError if the notice is malformed."""
     try:
         match notices.decode(message):
             case {"listens": [str(peer_address), str(client_address), *_]}:

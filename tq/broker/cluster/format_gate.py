@@ -37,7 +37,6 @@ FORMATS_FIELD: Final = "formats"
 
 
 def _ignore_no_node(_id: str) -> bool:
-    """Return False for every node. This is the default ``can_ignore``, under which all voters must support a format."""
     return False
 
 
@@ -67,7 +66,6 @@ class FormatGate:
         self._voters = voters
         self._applied_format = applied_format
         self._request_status = request_status
-        # Whether a request for the peers' supported formats is in progress.
         self._is_querying = False
         self._node_id = node_id
         # The newest log format that each peer has reported it can read.
@@ -80,15 +78,10 @@ class FormatGate:
         self._heard_from_since_connect: set[str] = set()  # Peers that have sent a message since they connected.
 
     def supported_range(self) -> list[int]:
-        """Return the oldest and newest format that this node can read."""
         return [format_version.FORMATS[0], format_version.FORMATS[-1]]
 
     def on_report(self, peer: str, supported: object) -> None:
-        """Record the newest log format that a peer can read, as given in its status report.
-
-        ``supported`` is the pair ``[oldest format, newest format]``. Old versions of tq omit the pair, and can read
-        only ``LEGACY_FORMAT``.
-        """
+        """Record the ``FORMATS_FIELD`` of a peer's status report, which old versions omit."""
         match supported:
             case [int(), int(newest)]:
                 self._newest_formats[peer] = newest
@@ -130,26 +123,17 @@ class FormatGate:
         return newest >= format_
 
     def on_peer_changed(self, peer: str, is_reachable: bool) -> None:
-        """Record that a peer has connected or disconnected.
-
-        A peer that connects may have been restarted with another version of tq. Its earlier report of the log formats
-        that it can read is therefore discarded, and it is queried again.
-        """
+        """Record that a peer has connected or disconnected. A new connection invalidates its report."""
         if not is_reachable:
             self._reachable.discard(peer)
             return
         self._reachable.add(peer)
         self._newest_formats.pop(peer, None)
-        # A peer that is still starting may miss the query below. Removing the peer from this set makes
-        # `on_peer_message` repeat the query when the peer's first message arrives.
         self._heard_from_since_connect.discard(peer)
         self._query_peers()
 
     def on_peer_message(self, peer: str) -> None:
-        """On a peer's first message, ask again which log formats it can read, if it has not reported them yet.
-
-        The peer was already asked when it connected, but it may have missed that query because it was still starting.
-        """
+        """Repeat the query on a peer's first message, because it may have missed the query while it was starting."""
         if peer not in self._newest_formats and peer not in self._heard_from_since_connect:
             self._heard_from_since_connect.add(peer)
             self._request_status(self._on_query_finished)
@@ -157,18 +141,13 @@ class FormatGate:
     def format_error(self, format_: int, can_ignore: Callable[[str], bool] = _ignore_no_node) -> TqError | None:
         """Return None if the leader may write a log entry in this format version, or else the error for the client.
 
-        A node stops at an entry that it cannot read. A format that the log has not used yet is therefore allowed only
-        after every voter has reported that it supports the format. ``can_ignore`` returns True for a node that is
-        exempt from this check.
+        ``can_ignore`` returns True for a node that is exempt from the check.
         """
-        # `allowed_format` caches the newest format that needs no check. It is raised to the format that the applied log
-        # already uses.
         if format_ > self.allowed_format:
             self.allowed_format = max(self.allowed_format, self._applied_format())
         if format_ <= self.allowed_format:
             return None
         peers = sorted(id for id in self._voters() if id != self._node_id and not can_ignore(id))
-        # `_newest_formats` has the newest format of each peer that has reported. The others are handled below.
         outdated = [peer for peer in peers if self._newest_formats.get(peer, format_) < format_]
         if outdated:
             return Unsupported(
@@ -194,7 +173,6 @@ class FormatGate:
         return None
 
     def _query_peers(self) -> None:
-        """Request the status of all peers, unless a request is already in progress."""
         if not self._is_querying:
             self._is_querying = True
             self._request_status(self._on_query_finished)

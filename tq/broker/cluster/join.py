@@ -84,21 +84,11 @@ class JoinResponse:
     leader: str | None = None
 
     def encode(self) -> bytes:
-        """Encode the response for the joining node.
-
-        ``added`` is None while that node is still waiting. Once it is a member, ``added`` holds the index of the log
-        entry that added it, and the member list.
-        """
         added = None if self.voters is None else [self.index, voter_lists.pack(self.voters)]
         return notices.encode(Notice.JOIN_RESPONSE, {"cluster": self.cluster_id, "added": added, "leader": self.leader})
 
     @classmethod
     def decode(cls, message: bytes) -> Self:
-        """Parse a join response. Raise ProtocolError if it is malformed.
-
-        ``added`` is None while the node is still waiting. Once the node is a member, it holds the index of the log
-        entry that added the node, and the member list.
-        """
         match notices.decode(message):
             case {"cluster": bytes(cluster_id), "added": None, "leader": (str() | None) as leader} if (
                 len(cluster_id) == limits.ID_BYTES
@@ -138,11 +128,6 @@ class JoinClient:
         self.leader_address: str | None = None  # The leader's client address, once a response has included it.
 
     def send_join_request(self) -> None:
-        """Send every reachable peer a request to add this node to the cluster.
-
-        The request includes the ID of this node's data directory (its incarnation), and whether the node may be added
-        without an operator.
-        """
         ident = self._identity.build_ident()
         assert ident.incarnation is not None
         # If the data directory still holds the files of an earlier membership, only an operator may add this node
@@ -153,12 +138,7 @@ class JoinClient:
             self._table.send(peer, CHANNEL_STATUS, message)
 
     def on_message(self, peer: str, channel: int, message: bytes) -> None:
-        """Handle a peer's message while this node is waiting to join a cluster. Raises ProtocolError if it is
-        malformed.
-
-        Only two messages matter at this stage: the response to a join request, and a member's announcement of its
-        address. All others are ignored.
-        """
+        """Handle a join response or an address notice. Raises ProtocolError if it is malformed."""
         if channel != CHANNEL_STATUS:
             return
         if notices.is_notice(Notice.JOIN_RESPONSE, message):
@@ -177,11 +157,6 @@ class JoinClient:
         self._connect([*configured.values(), *self._unlisted_peers.values()])
 
     def _on_join_response(self, response: JoinResponse) -> None:
-        """Handle the leader's response to this node's request to join the cluster.
-
-        The response has a member list (``voters``) only once the leader has added this node, which then joins. Until
-        then, the node notes the cluster's ID and the leader's address, and keeps waiting.
-        """
         if response.voters is None:
             self.leader_address = response.leader
             self._identity.wait_for_cluster(response.cluster_id)

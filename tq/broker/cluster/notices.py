@@ -29,7 +29,6 @@ _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] f
 
 
 def encode(kind: Notice, fields: dict[str, Any]) -> bytes:
-    """Encode a notice as a status response whose query ID is the notice's kind, so that older versions ignore it."""
     return cbor.dumps([STATUS_RESPONSE, kind.value, fields])
 
 
@@ -40,7 +39,6 @@ def is_notice(kind: Notice, message: bytes) -> bool:
 def decode(message: bytes) -> Any:
     """Return a notice's fields. Raise ProtocolError if it is malformed."""
     try:
-        # A notice has the layout of a response to a status query.
         _kind, _query_id, fields = cbor.loads(message)
     except (TypeError, ValueError) as error:
         raise ProtocolError(f"cannot decode a notice from another node: {error}") from error

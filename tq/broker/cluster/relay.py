@@ -148,7 +148,6 @@ class Relay:
             raise NotLeader("this node cannot reach the leader. Try again", retry_after=0.1)
         outgoing.is_identified = True
         outgoing.in_flight.add(rid)
-        # Long polls are tracked separately, because a graceful shutdown does not wait for them.
         if isinstance(message, _LONG_POLL_REQUESTS) and message.wait_ms:
             outgoing.long_polls.add(rid)
         else:
@@ -213,10 +212,6 @@ class Relay:
     # ---- internals --------------------------------------------------------------------------------
 
     def _open(self, leader: str, requester: Requester) -> OutgoingRelay:
-        """Create the follower's end of a connection that forwards one client's requests to the leader.
-
-        The connection's ID is a random per-process prefix and a counter, so it is not reused after a restart.
-        """
         self._id_counter += 1
         id = self._id_prefix + self._id_counter.to_bytes(COUNTER_BYTES)
         outgoing = OutgoingRelay(id, leader, requester, FrameReader(limits.FRAME_BYTES_MAX))
@@ -253,15 +248,11 @@ class Relay:
         self._send_close(outgoing.leader, CLOSED_BY_FOLLOWER, outgoing.id)
 
     def _send_close(self, peer: str, kind: int, id: bytes) -> None:
-        """Tell a peer that a relayed connection has closed. If the message cannot be sent, keep it for
-        ``resend_closes``.
-        """
         if not self._send(peer, cbor.dumps([kind, id])):
             self._unsent_closes[peer, kind, id] = None
 
     def _remove(self, outgoing: OutgoingRelay) -> None:
         """Stop tracking a client's forwarded connection and its unanswered requests. This sends nothing."""
-        # This count does not include long polls.
         self._in_flight_count -= len(outgoing.in_flight) - len(outgoing.long_polls)
         del self._outgoing[outgoing.id]
         del self._by_requester[outgoing.requester]
@@ -281,7 +272,6 @@ class Relay:
             outgoing.requester.send_error(rid, error)
 
     def _on_reply(self, peer: str, id: bytes, body: bytes) -> None:
-        """Pass the leader's responses on to the client."""
         outgoing = self._outgoing.get(id)
         if outgoing is None or outgoing.leader != peer:
             return  # The client has disconnected, or has already received an error.
@@ -302,13 +292,7 @@ class Relay:
     def _on_request(
         self, peer: str, id: bytes, body: bytes, address: str, relayed_id: PrincipalId | None
     ) -> Connection:
-        """On the leader, accept the request bytes (``body``) that the follower ``peer`` has forwarded for one of its
-        clients.
-
-        Each such client has its own connection on the leader, which ``id`` identifies. The first request creates it,
-        with the client's ``address`` and authenticated identity (``relayed_id``). Return that connection, in which the
-        bytes are now buffered for the caller to process.
-        """
+        """Buffer forwarded request bytes in the client's connection on the leader, which the first request creates."""
         connection = self._incoming.get((peer, id))
         if connection is None:
             key = (peer, id)
@@ -318,7 +302,6 @@ class Relay:
         return connection
 
     def _on_incoming_closed(self, key: tuple[str, bytes]) -> None:
-        """Forget the leader's end of a relayed connection that has closed, and notify the follower."""
         self._incoming.pop(key, None)
         peer, id = key
         self._send_close(peer, CLOSED_BY_LEADER, id)

@@ -26,8 +26,6 @@ from tq.statemachine.log_formats import MEMBERSHIP_FORMAT
 
 
 class RemoteNodes:
-    """The broker's components that communicate with other nodes, such as the request relay and status queries."""
-
     def __init__(
         self,
         context: NodeContext,
@@ -89,10 +87,6 @@ class RemoteNodes:
         return self.format_gate.supports(peer, KeyCreate.SINCE)
 
     def _log_clock_change(self, before: ClockState) -> None:
-        """Log that this node's clock has drifted from the other nodes' clocks, or is back in sync.
-
-        ``before`` is the previous severity of the skew. At the severity ``FAR``, this node should not be the leader.
-        """
         monitor = self.clock_skew
         if monitor.state is ClockState.OK:
             self._log.info("clock is back in sync with the other nodes", offset_ms=monitor.offset_ms)

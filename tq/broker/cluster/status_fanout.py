@@ -68,11 +68,9 @@ class StatusFanout:
         self._queries: dict[int, PendingQuery] = {}
 
     def request_status(self, done: ReportsCallback) -> None:
-        """Request the status of all other nodes."""
         self._broadcast([STATUS_REQUEST], self._peer_ids, done)
 
     def request_history(self, query: Any, peers: Sequence[str], done: ReportsCallback) -> None:
-        """Request the recent statistics of ``peers``."""
         self._broadcast([HISTORY_REQUEST, query], peers, done)
 
     def _broadcast(self, fields: list[Any], peers: Sequence[str], done: ReportsCallback) -> None:
@@ -120,7 +118,6 @@ class StatusFanout:
             self._finish(query_id)
 
     def _finish(self, query_id: int) -> None:
-        """End a query and pass the reports that have arrived to its callback."""
         pending = self._queries.pop(query_id)
         if pending.deadline is not None:
             pending.deadline.cancel()

@@ -27,9 +27,7 @@ class UnlistedPeers:
     """
 
     def __init__(self, config: Config, deadlines: Deadlines, on_change: Callable[[], None]) -> None:
-        # The addresses of the peers that send messages although this node's member list lacks them, by node ID.
         self.entries: dict[str, PeerEntry] = {}
-        # The configured addresses, for peers that have not announced one.
         self._configured = {entry.id: entry for entry in config.cluster.peers}
         self._deadlines = deadlines
         # Called when ``entries`` changes, to update this node's connections.
@@ -39,7 +37,6 @@ class UnlistedPeers:
     def record_activity(self, id: str, announced: PeerEntry | None) -> None:
         """Record a message from an authenticated peer that is missing from this node's member list.
 
-        This node then connects to the peer for as long as the peer keeps sending, because the peer may be the leader.
         ``announced`` is the peer's address, if the message contained one. A peer whose address is unknown is ignored.
         """
         current = self.entries.get(id)
@@ -54,7 +51,6 @@ class UnlistedPeers:
             self._on_change()
 
     def _expire_if_silent(self, id: str) -> None:
-        """Forget a peer if it has sent nothing since the previous check. Otherwise, schedule another check."""
         if id in self._active:
             self._active.remove(id)
             self._deadlines.call_later(SILENCE_TIMEOUT_MS, partial(self._expire_if_silent, id))

@@ -40,16 +40,11 @@ STALLED_READER_MS: Final = 5_000
 
 
 class ChunkedReplies:
-    """A scheduler that computes large responses in short steps (chunks), so that other clients are served in between.
-
-    Each job is a generator that yields after a chunk. Jobs run in round-robin order, one chunk per event loop turn.
-    """
+    """Runs jobs in round-robin order, one chunk per event loop turn. A *job* is a handler's generator."""
 
     def __init__(self, context: NodeContext) -> None:
-        """Create an empty scheduler. Each response in progress is a *job*: a generator that yields after each chunk."""
         self._wake = context.wake
         self._deadlines = context.deadlines
-        # Limits the total size of large responses that clients have not read.
         self._unread_replies = UnreadReplies(context.clock)
         # The timer for the next try, while every job waits for clients to read their output.
         self._poll_deadline: Deadline | None = None
@@ -133,12 +128,10 @@ class ChunkedReplies:
             self._poll_deadline = self._deadlines.call_later(BLOCKED_POLL_MS, self._on_poll_deadline)
 
     def _on_poll_deadline(self) -> None:
-        """Wake the event loop, so that it checks again whether a response that waits for its client can continue."""
         self._poll_deadline = None
         self._wake()
 
     def __len__(self) -> int:
-        """Return the number of unfinished responses."""
         return len(self._jobs)
 
     def _send_when_possible(
@@ -146,8 +139,7 @@ class ChunkedReplies:
     ) -> Iterator[object]:
         """Send a message. If it is large, first wait until clients have read enough of the earlier large responses.
 
-        ``build`` returns the message and its size in bytes. ``built`` is the result of an earlier call, if there was
-        one. The generator yields while it waits, so that other clients are served.
+        ``built`` is the result of an earlier call of ``build``, if there was one.
         """
         built = built or build()
         if built[1] > LARGE_BYTES and not self._unread_replies.has_capacity():
@@ -165,12 +157,7 @@ class ChunkedReplies:
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run the first chunks of a new job immediately. If the job is then still unfinished, queue it and return True.
-
-        The job is queued without running if the client has too much unread output, or if this iteration of the event
-        loop has used up its budget for immediate work. A job that finishes costs 1 unit of that budget, and each full
-        chunk costs ``SHORT_REPLIES_PER_TURN`` units.
-        """
+        """Run the first chunks of a new job immediately. If the job is then still unfinished, queue it and return True."""
         if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
                 has_more = _advance(chunks)
@@ -179,7 +166,6 @@ class ChunkedReplies:
                     return False
                 self._immediate_work += SHORT_REPLIES_PER_TURN
         self._jobs.append((requester, chunks))
-        # Wake the event loop, which runs the queued jobs.
         self._wake()
         return True
 
@@ -229,7 +215,6 @@ class UnreadReplies:
 
 
 def _is_backlogged(requester: Requester | None) -> bool:
-    """Return whether a client has so much unread output that no more responses should be computed for it."""
     return requester is not None and requester.unsent_bytes > READ_PAUSE_BYTES
 
 

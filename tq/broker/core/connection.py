@@ -61,11 +61,7 @@ class ByteSink(Protocol):
 
 
 def _zero_clock() -> float:
-    """Return a constant time. This is a connection's default clock for limiting how long its requests are handled in a
-    row.
-
-    With a constant time, that limit is never reached. It is not needed if requests arrive one at a time.
-    """
+    """Return a constant time, so that a turn never ends. That suffices if requests arrive one at a time."""
     return 0.0
 
 
@@ -97,7 +93,6 @@ class Connection:
         self.has_buffered_requests = False
         # The clock that limits how long this connection's requests are handled in a row.
         self.now_s: Callable[[], float] = _zero_clock
-        # Callbacks, keyed so that their owners can remove them.
         self.on_close: dict[object, Callable[[], object]] = {}
         self.on_write_blocked: Callable[[Connection], None] | None = None
         self.before_close: Callable[[], object] | None = None  # Called just before the socket is closed.
@@ -147,7 +142,6 @@ class Connection:
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
-            # The server sets this callback to enforce its connection limit.
             self.admit()
         if self.is_crowded:  # Leave the remaining connections to clients that cannot use another node.
             reply = attrs.evolve(reply, features=[feature for feature in reply.features if feature != LEADER])
@@ -169,8 +163,6 @@ class Connection:
 
         The body is assembled by hand from three encoded parts: the start of the array with the subscription's ID, the
         events, and ``_NOT_LAST``, the flag which says that the subscription continues.
-
-        Large ``events`` are queued as a separate buffer, so that all subscribers share one copy.
         """
         # ``LEAVING`` means that the connection is being shut down gracefully, during which events are still delivered.
         if self.protocol.state in (State.OPEN, State.LEAVING) and not self.is_closed:
@@ -205,12 +197,7 @@ class Connection:
     def send_grants(
         self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
     ) -> None:
-        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
-
-        The leases are tracked until the reply is written, so that they can be released if the connection closes first.
-
-        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
-        """
+        """Reply to a claim, and track its grants until the reply is written."""
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
@@ -220,7 +207,6 @@ class Connection:
             self._release_undelivered(session, grants)
 
     def _enqueue(self, data: bytes) -> None:
-        """Buffer bytes for sending, and add this connection to the set of connections that the broker must flush."""
         self._unsent.append(data)
         self.unsent_bytes += len(data)
         self._unflushed[self] = None
@@ -269,11 +255,7 @@ class Connection:
     # ---- closing -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the socket, discard unsent output, and run the close callbacks. Idempotent.
-
-        The unsent output may include replies that lease tasks to a worker (``grants``). The worker will never receive
-        those tasks, so they are released for other workers.
-        """
+        """Close the socket, discard unsent output, release its grants, and run the close callbacks. Idempotent."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -292,7 +274,6 @@ class Connection:
         self.run_close_callbacks()
 
     def close_with_error(self, error: TqError) -> None:
-        """Send an error and close the connection."""
         self.send_error(None, error)
         self.flush()
         self.close()

@@ -36,21 +36,17 @@ class Deadlines:
         self._sequence = 0  # Makes timers with equal due times run in the order of their creation.
 
     def call_later(self, wait_ms: int, callback: Callable[[], None]) -> Deadline:
-        """Schedule ``callback`` to run after ``wait_ms``."""
         deadline = Deadline(self._clock.monotonic_ms() + wait_ms, callback)
-        # The sequence number makes timers with equal due times run in the order of their creation.
         self._sequence += 1
         heapq.heappush(self._heap, (deadline.at_ms, self._sequence, deadline))
         # The new timer is the earliest, so the event loop must shorten its sleep.
         if self._heap[0][2] is deadline:
             self._on_earlier_deadline()
         elif self._sequence % 4096 == 0:
-            # Every few thousand timers, remove the cancelled ones from the heap.
             self._drop_cancelled()
         return deadline
 
     def run_due(self) -> None:
-        """Run the callbacks that are due."""
         now_ms = self._clock.monotonic_ms()
         while self._heap:
             at_ms, _sequence, earliest = self._heap[0]
@@ -76,10 +72,9 @@ class Deadlines:
         return len(self._heap)
 
     def _drop_cancelled(self) -> None:
-        """Remove the cancelled timers, whose ``callback`` is None, from the heap.
+        """Remove the cancelled timers, which would otherwise accumulate until they are due.
 
-        They would otherwise accumulate until they are due. For example, a worker's request for tasks sets a 30 s timer,
-        but is often answered within milliseconds.
+        For example, a claim sets a 30 s timer, but is often answered within milliseconds.
         """
         self._heap = [item for item in self._heap if item[2].callback is not None]
         heapq.heapify(self._heap)

@@ -25,11 +25,7 @@ class ResultCallback(Protocol):
 
 
 def make_responder(requester: Requester, rid: int, build_reply: ReplyBuilder) -> ResultCallback:
-    """Return a callback that responds to the request with ID ``rid`` once its result is known.
-
-    The callback takes the result and the index of the log entry that produced it, or 0 if there is none. A result that
-    is a TqError is sent as an error.
-    """
+    """Return a callback that responds to request ``rid`` with its result. A TqError is sent as an error."""
 
     def respond(result: object, index: int = 0) -> None:
         if isinstance(result, TqError):

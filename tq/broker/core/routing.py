@@ -98,7 +98,6 @@ class Router:
         return True
 
     def on_peer_changed(self, peer: str, *, is_reachable: bool) -> None:
-        """Record whether a peer is reachable. If the leader became unreachable, also record when that happened."""
         if is_reachable:
             self.reachable.add(peer)
             return
@@ -113,10 +112,6 @@ class Router:
 
     @property
     def leader_state(self) -> LeaderState:
-        """The state of leadership as this node sees it, which decides whether requests are handled, held or forwarded.
-
-        For ``HOLD_MS`` after the leader is lost or becomes unreachable, an election is assumed to be in progress.
-        """
         if self.is_serving:
             return LeaderState.SERVING
         if self.is_removed:
