@@ -157,7 +157,7 @@ class ChunkedReplies:
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run the first chunks of a new job immediately. If the job is then still unfinished, queue it and return True."""
+        """Run a new job's first chunks if the budget allows. If it is then unfinished, queue it and return True."""
         if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
                 has_more = _advance(chunks)

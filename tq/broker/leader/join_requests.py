@@ -64,8 +64,6 @@ class PendingJoin:
 
 
 class JoinRequests:
-    """The requests of the nodes that are waiting to be added to the cluster."""
-
     def __init__(self, context: NodeContext) -> None:
         # Called when the set of joining nodes changes, so that this node connects to them.
         self.on_change: Callable[[], None] = _noop
@@ -73,7 +71,6 @@ class JoinRequests:
         self.find_failure: Callable[[str], str | None] = lambda _name: None
         self._context = context
         self._node = context.node
-        # The nodes that are waiting to be added, by node ID.
         self._pending: dict[str, PendingJoin] = {}
 
     @property
@@ -163,7 +160,6 @@ class JoinRequests:
     # ---- internals --------------------------------------------------------------------------------
 
     def _describe(self, request: JoinRequest) -> JoiningNode:
-        """Return the status row of a node that is waiting to be added, with any reason why it is unreachable."""
         addresses, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
         if obstacle is not None:
             is_own = obstacle.member == self._context.id
@@ -179,7 +175,6 @@ class JoinRequests:
         }
 
     def _find_own_obstacle(self, name: str) -> Obstacle | None:
-        """Return why this node cannot reach the joining node ``name``, or None if it can."""
         if name in self._context.router.reachable:
             return None
         reason = self.find_failure(name)
@@ -247,9 +242,7 @@ class JoinRequests:
                 self._context.send(member, CHANNEL_STATUS, message)
 
     def _report_reachability(self, request: JoinRequest, leader: str) -> None:
-        """On a follower, start connecting to a node that wants to join, and tell the leader whether that has worked so
-        far.
-        """
+        """Start connecting to a joining node, and tell the leader whether that has worked so far."""
         name = request.entry.id
         if name in self._node.membership.members:
             return

@@ -23,12 +23,9 @@ from tq.statemachine.results import ApplyResult
 
 
 class LeaseHolders:
-    """The connection of each worker session, for pushing cancellations and releasing undelivered tasks."""
-
     def __init__(self, leases: LeaseTable, propose: Propose, router: Router) -> None:
         self._leases = leases
         self._propose = propose
-        # The router reports whether this node is serving as the leader.
         self._router = router
         self._connections: dict[bytes, Requester] = {}  # The connection of each session's latest claim.
         self._recalls = RecallIndex()
@@ -40,7 +37,6 @@ class LeaseHolders:
             requester.on_close[session] = lambda: self._on_connection_closed(session, requester)
 
     def on_session_ended(self, session: bytes) -> None:
-        """Forget the connection of a worker session that has ended, and cancel the callback for when it closes."""
         requester = self._connections.pop(session, None)
         if requester is not None:
             requester.on_close.pop(session, None)
@@ -61,12 +57,7 @@ class LeaseHolders:
                 requester.send(m.Recall(session))
 
     def release(self, session: bytes, held: list[tuple[bytes, int]], outcome: int = RELEASE) -> None:
-        """Return tasks that were leased to a worker, but never started, to their queues. No attempt or crash is
-        counted.
-
-        ``held`` lists each task's ID and fencing token. The release is a command in the Raft log. If this node cannot
-        propose it, because it is not the active leader or is overloaded, the leases expire instead.
-        """
+        """Release the ``(id, fence)`` leases of tasks that never started. If that cannot be proposed, they expire."""
         if not held or not self._router.is_serving:
             return
         try:
@@ -77,7 +68,6 @@ class LeaseHolders:
             return
 
     def _on_connection_closed(self, session: bytes, requester: Requester) -> None:
-        """Forget a worker session's closed connection, unless the session has already moved to a new one."""
         if self._connections.get(session) is requester:
             del self._connections[session]
 

@@ -118,7 +118,6 @@ class MembershipManager:
             self._node_replacement.replace(name, self._repair.prepare(name), done, is_repair=True)
             return
         self._check_no_change_pending()
-        # Only a limited number of such requests may be waiting to be committed.
         self._node_replacement.check_capacity()
         record = self._node.membership.records.get(name)
         index = self._node.membership.list_index  # A repeated request waits for the entry of the earlier one.
@@ -152,7 +151,6 @@ class MembershipManager:
         record = node.membership.records.get(name)
         index = node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is not None and record.state is not MemberState.LEAVING:
-            # Every node must run a version that supports membership changes.
             self._check_format()
             self._check_quorum_without(name)
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.
@@ -161,11 +159,7 @@ class MembershipManager:
         self._node_replacement.wait_for_removal(index, done)
 
     def tick(self) -> None:
-        """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval.
-
-        A node is left alone if an earlier ``add`` is still waiting for the admission of its data directory
-        (incarnation).
-        """
+        """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval."""
         self.join_requests.run_once()
         for request in self.join_requests.requests:
             if request.is_automatic and not self._node_replacement.is_pending(request.entry.id, request.incarnation):

@@ -88,7 +88,6 @@ class NodeReplacement:
         be committed too. Both may be committed already, so this also checks immediately.
         """
         self._waiting.append((name, incarnation, index, done))
-        # Run the Raft node's loop, which replicates the entry.
         self._wake()
         self.run_once()
 
@@ -102,7 +101,6 @@ class NodeReplacement:
         self.run_once()
 
     def check_capacity(self) -> None:
-        """Raise Backpressure if too many membership requests are already waiting to be committed."""
         if len(self._waiting) + len(self._removals) >= WAITING_MAX:
             raise Backpressure(
                 f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
@@ -110,12 +108,7 @@ class NodeReplacement:
             )
 
     def run_once(self) -> None:
-        """Respond to each waiting request to add or rebuild a node, if the log entry that admits the node is now
-        committed.
-
-        The entry must name the same data directory (``incarnation``) as the request. Also respond to each committed
-        removal. All other requests keep waiting.
-        """
+        """Respond to the requests whose log entries are now committed."""
         if not self._waiting and not self._removals:
             return
         node = self._node
@@ -143,7 +136,6 @@ class NodeReplacement:
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_is_leader(self) -> None:
-        """Raise NotLeader unless this node is the leader."""
         if not self._node.is_leader:
             raise NotLeader("this node is not the leader", retry_after=0.1)
 
@@ -183,14 +175,12 @@ class NodeReplacement:
 
 
 def parse_node_id(value: object) -> str:
-    """Return ``value`` as a node ID. Raise InvalidRequest if it is not a string."""
     if not isinstance(value, str):
         raise InvalidRequest.of("node", value, "must be a node ID")
     return value
 
 
 def parse_node_ids(field: str, value: object) -> list[str]:
-    """Return ``value`` as a list of distinct node IDs. Raise InvalidRequest if it is not a list of strings."""
     if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
         raise InvalidRequest.of(field, value, "must be a list of node IDs")
     return list(dict.fromkeys(value))

@@ -73,11 +73,6 @@ class Proposer:
     def __init__(
         self, node: Node, log_time: LogTime, format_gate: FormatGate, pipeline: Pipeline, wake: Callable[[], None]
     ) -> None:
-        """Create an empty queue.
-
-        ``log_time`` timestamps the entries, and ``format_gate`` reports which log formats all voters can read. ``wake``
-        schedules the next iteration of the node's loop, which proposes the queued commands.
-        """
         self.before_entry: Callable[[], None] = lambda: None
         self._is_forming_entry = False
         self.can_hold: Callable[[Command], bool] = lambda _command: False
@@ -198,12 +193,7 @@ class Proposer:
         return has_rejected
 
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
-        """Encode a batch of commands as one log entry. Return the ``(command, callback)`` pairs in the entry, and its
-        bytes.
-
-        Adjacent small submissions are first merged into one command, which is cheaper to apply. There can therefore be
-        fewer pairs than items in ``batch``.
-        """
+        """Encode a batch as one log entry. Return its commands and callbacks after merging, and its bytes."""
         merged = merge_submissions([(command, done) for command, _operations, _size, done in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
@@ -256,7 +246,6 @@ class Proposer:
         return batch, operations
 
     def _requeue(self, items: list[Proposal]) -> None:
-        """Put commands that did not fit into a log entry back at the front of the queue, in their original order."""
         self._queue.extendleft(reversed(items))
         self._queued_bytes += sum(size for _command, _operations, size, _done in items)
 

@@ -32,11 +32,7 @@ MERGEABLE_FORMAT: Final = 1
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
-    """Merge adjacent small submissions into one command, which is cheaper to apply. Keep the order of all commands.
-
-    Each command is paired with the callback for its result. A merged command's callback passes each original callback
-    the results of its own tasks.
-    """
+    """Merge adjacent small submissions. Each command is paired with the callback for its result."""
     if len(commands) == 1 or [command.__class__ for command, _done in commands].count(Submit) < 2:
         return commands
     merged: list[tuple[Command, Done]] = []
@@ -45,7 +41,6 @@ def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Comman
     parts: list[tuple[int, Done]] = []
 
     def finish_run() -> None:
-        """Append the submissions collected so far to ``merged`` as one command, if there are any."""
         if len(parts) == 1:
             merged.append((Submit(specs), parts[0][1]))
         elif parts:
@@ -68,10 +63,6 @@ def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Comman
 
 
 def _can_merge(command: Submit) -> bool:
-    """Return whether a submission may be merged with others: it is small, not atomic, and uses the oldest log format.
-
-    A submission that needs a newer format can have dependencies between its tasks, which are validated per request.
-    """
     return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == MERGEABLE_FORMAT
 
 
@@ -85,7 +76,6 @@ class _ResultSplitter:
         self._parts = parts
 
     def __call__(self, result: object, index: int) -> None:
-        """Pass each submission's callback its slice of ``result``, and the ``index`` of the command's log entry."""
         if isinstance(result, TqError):
             for _count, done in self._parts:
                 done(result, index)

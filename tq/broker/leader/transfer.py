@@ -21,7 +21,6 @@ class LeadershipTransfer:
         self._clock = context.clock
         self._clock_skew = clock_skew
         self._reachable = context.router.reachable
-        # Makes the Raft node's loop run soon.
         self._wake = context.wake
         self._log = context.log
         # The earliest time at which a wrong clock may start another transfer.
@@ -101,7 +100,6 @@ class LeadershipTransfer:
             self.try_start("this node's clock is out of sync")
 
     def _eligible_peers(self) -> list[str]:
-        """Return the other voters that are reachable and whose clocks are not too far off."""
         return [
             peer
             for peer in self._node.membership.peers
@@ -109,12 +107,8 @@ class LeadershipTransfer:
         ]
 
     def _start(self, target: str | None, eligible: list[str], reason: str) -> str:
-        """Start a transfer to ``target``, and return the chosen node.
-
-        If ``target`` is None, the most up-to-date node in ``eligible`` is chosen. ``reason`` is logged.
-        """
+        """Start a transfer to ``target``, or to the most up-to-date eligible node, and return the chosen node."""
         target = self._node.transfer_leadership(target, among=eligible)
         self._log.info("transferring leadership", to=target, reason=reason)
-        # Run the Raft node's loop, which carries out the transfer.
         self._wake()
         return target

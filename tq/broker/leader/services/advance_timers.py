@@ -21,8 +21,6 @@ RATE_LIMIT_TIMERS = (Timer.QUEUE_LIMIT, Timer.KEY_LIMIT)
 
 
 class TimerService:
-    """The leader's service that proposes a command to fire stored timers, such as delays, when they are due."""
-
     def __init__(
         self,
         next_due_ms: Callable[[Timer], int | None],
@@ -49,10 +47,7 @@ class TimerService:
         self._due_ms: float = 0  # The time of the earliest timer of any kind.
 
     def run_once(self) -> None:
-        """Propose an ``Advance`` command, which fires due timers, for each kind of timer that is due.
-
-        A kind is skipped while its previous command has not been applied.
-        """
+        """Propose an ``Advance`` command for each kind of timer that is due and has none in flight."""
         now_ms, index = self._now_ms(), self._applied_index()
         # Only an applied entry can change the timers, so the cached due time is valid while the index is unchanged.
         if index == self._checked_index and now_ms < self._due_ms:
@@ -90,8 +85,6 @@ class TimerService:
         """
         command = Advance(int(kind), _slice_size(kind), self._random.below(1 << 32))
         try:
-            # After the command come its cost in operations, its approximate size in bytes, and the callback for its
-            # result.
             self._propose(
                 command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )

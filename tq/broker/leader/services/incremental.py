@@ -50,20 +50,16 @@ class IncrementalService:
         self._is_in_flight = False
 
     def run_once(self) -> None:
-        """Propose the next slice of work, unless one is already in flight or no work remains."""
         command = None if self._is_in_flight else self._next_command()
         if command is None:
             return
         try:
-            # `_operations` and `COMMAND_BYTES` estimate the slice's work and size, which limit what shares its log
-            # entry.
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
         except (Backpressure, NotLeader):
             return  # The next tick tries again.
         self._is_in_flight = True
 
     def _on_applied(self, result: object, _index: int) -> None:
-        """Propose the next slice immediately, unless this one failed or the work consists of a single command."""
         self._is_in_flight = False
         if not self._is_single_step and not isinstance(result, TqError):
             self.run_once()  # Clients' commands are not delayed, because they join the same log entry.

@@ -29,8 +29,6 @@ WARNING_THRESHOLD = limits.NAMES_MAX * 4 // 5
 
 
 class NameCollector:
-    """The leader's garbage collector for unused queue and task type names, whose number is limited."""
-
     def __init__(
         self,
         machine: Callable[[], StateMachine],
@@ -53,15 +51,8 @@ class NameCollector:
         self._has_warned = False
 
     def run_once(self) -> None:
-        """Start or continue a garbage collection (sweep) of unused queue and task type names, if one is needed.
-
-        A cluster can have only ``NAMES_MAX`` names of each kind. A sweep starts when commands are waiting because their
-        new names do not fit. It also starts when the number of names has grown halfway from the last sweep's result to
-        that limit. Sweeps are separated by a pause, which is shorter while commands are waiting.
-        """
-        # Reject the commands that have waited too long for room for their new names.
+        """Start or continue a sweep, if one is needed and the pause has ended."""
         self._name_admission.reject_expired()
-        # ``_name_admission`` is truthy while commands are waiting.
         paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
         if self._is_in_flight or self._clock.monotonic_ms() < paused_until_ms:
             return
@@ -76,11 +67,7 @@ class NameCollector:
             self._propose_step()
 
     def _propose_step(self) -> None:
-        """Propose the next command of a garbage collection (sweep) of unused queue and task type names.
-
-        A sweep scans every task to find out which names are in use, so it takes many commands of ``ROWS_PER_COMMAND``
-        rows each. If no sweep is running, this command starts one.
-        """
+        """Propose the next command of a sweep. If no sweep is running, this command starts one."""
         if self._sweep_started_ms is None:
             self._sweep_started_ms = self._clock.monotonic_ms()
             # Commands that need room for new names wait for one whole sweep, so report each start. Continuing a sweep
@@ -99,12 +86,7 @@ class NameCollector:
         self._is_in_flight = True
 
     def _on_applied(self, result: object) -> None:
-        """Handle the result of one command of a garbage collection (sweep) of unused queue and task type names.
-
-        ``result`` is False if the sweep is unfinished, so its next command is proposed. Otherwise the sweep has
-        finished or failed, and a pause begins before the next sweep. Commands that were waiting because their new names
-        exceeded the cluster's limit are then tried again.
-        """
+        """Continue the sweep if ``result`` is False. Otherwise it has finished or failed, so begin a pause."""
         self._is_in_flight = False
         if result is False:
             self._propose_step()
@@ -117,16 +99,13 @@ class NameCollector:
             self._name_admission.on_sweep_finished(is_final_attempt=True)
         else:
             assert started_ms is not None
-            # The larger of the numbers of queue names and type names. Its growth determines when the next sweep starts.
             self._names_after_sweep = max(self._machine().name_counts.values())
             duration_ms = now_ms - started_ms
-            # Pause in proportion to the sweep's duration. The shorter, urgent pause applies while commands are waiting.
             self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * duration_ms)
             self._urgent_paused_until_ms = now_ms + URGENT_PAUSE_FACTOR * duration_ms
             self._name_admission.on_sweep_finished()
 
     def _warn_if_near_limit(self, name_count: int) -> None:
-        """Log a warning each time the number of names crosses the warning threshold."""
         is_near_limit = name_count >= WARNING_THRESHOLD
         if is_near_limit and not self._has_warned:
             self._log.warning(
