@@ -73,8 +73,6 @@ WORKER_TASK_STATS: Final = frozenset(
 
 @attrs.frozen(eq=False)
 class AdminHandlers:
-    """The handlers for HELLO, worker lists, statistics, the cluster status and membership changes."""
-
     _replica: Replica
     _leadership: Leadership
     _statistics: Statistics
@@ -86,11 +84,7 @@ class AdminHandlers:
 
     @handles(m.Hello)
     def hello(self, requester: Requester, message: m.Hello) -> None:
-        """Authenticate a new client and reply with this broker's features and limits.
-
-        The features also report whether this node is the leader, was removed from the cluster, or was restored from a
-        backup. A client that supports it is subscribed to the members' addresses.
-        """
+        """Authenticate a new client and reply with this broker's features and limits."""
 
         def accept() -> None:
             reply = self._status.hello_reply(message.rid)
@@ -130,11 +124,7 @@ class AdminHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_workers_reply(requester, message.rid))
 
     def _build_workers_reply(self, requester: Requester, rid: int) -> Iterator[None]:
-        """Send the list of workers, yielding regularly so that other clients are served in between.
-
-        If the caller's API key is restricted to some queues, the list has only workers that serve one of them, and
-        omits what those workers do in other queues.
-        """
+        """Send the workers that serve a visible queue, without what they do in hidden queues."""
         visible = requester.principal.queues
         sessions = [
             (session, worker)
@@ -177,7 +167,6 @@ class AdminHandlers:
         requester.send_items(m.WorkersReply(rid, self._replica.applied_index, []), rows)
 
     def _count_visible_tasks(self, requester: Requester, session: bytes) -> int:
-        """Count the session's running tasks that the caller may see."""
         txn = self._replica.txn
         return sum([is_task_visible(txn, requester, id) for id, _fence in read_leases(txn, session)])
 
@@ -186,11 +175,7 @@ class AdminHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_stats_reply(requester, message.rid))
 
     def _build_stats_reply(self, requester: Requester, rid: int) -> Iterator[None]:
-        """Send this node's statistics, yielding regularly so that other clients are served in between.
-
-        If the caller's API key is restricted to some queues, the event and task counts cover only those queues. Of the
-        other statistics, it receives only those that reveal nothing about queues (``NODE_STATS``).
-        """
+        """Send this node's statistics. A restricted caller gets only ``NODE_STATS`` and its own queues' counts."""
         events: list[bytes] = []
         visible = requester.principal.queues
         for counts in self._statistics.counters.pages():
@@ -210,7 +195,6 @@ class AdminHandlers:
                     tasks[state] += count_in_state(queue, state)
             fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
         fields["tasks_blocked"] = sum([queue.get("blocked", 0) for queue in summary.rows if queue["name"] in visible])
-        # `send_items` fills the reply's empty list with the already encoded rows.
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
     @handles(m.ClusterStatus)
@@ -290,11 +274,7 @@ class AdminHandlers:
         begin: Callable[[ResultCallback], None],
         respond: ResultCallback,
     ) -> None:
-        """Record a cluster change in the audit log as ``action`` with the details ``facts``, and then make the change.
-
-        ``begin`` starts the change and passes its result to a callback. The result goes to the client through
-        ``respond``. If the result is an error, the rejection is first added to the audit log too.
-        """
+        """Record a change in the audit log, then ``begin`` it. A rejection is recorded before it is sent."""
 
         def done(result: object, index: int = 0) -> None:
             if isinstance(result, TqError):

@@ -22,8 +22,6 @@ CHECKED_PER_CHUNK: Final = 50
 
 @attrs.frozen(eq=False)
 class DeclarationHandlers:
-    """The handler for DECLARATIONS."""
-
     _replica: Replica
 
     @handles(m.Declarations)

@@ -23,8 +23,6 @@ TREND_BUCKETS: Final = 12
 
 
 class FailureHandlers:
-    """The handler that lists failed tasks grouped by error, with its cached result."""
-
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._replica = replica
         self._clock = clock
@@ -33,18 +31,10 @@ class FailureHandlers:
 
     @handles(m.Failures)
     def list_failures(self, requester: Requester, message: m.Failures) -> None:
-        """Reply with the failed tasks, grouped by error.
-
-        The search can take long, so ``chunked_replies`` runs it in short pieces between other requests.
-        """
+        """Reply with the failed tasks, grouped by error."""
         self._replica.chunked_replies.reply(requester, message.rid, self._build_reply(requester, message))
 
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
-        """Send the failed tasks, grouped by error, for the queues that the caller's API key may see.
-
-        Finding them is expensive, so the result is cached, and the search yields regularly to let other clients be
-        served.
-        """
         if self._cached_search is None or self._is_outdated(self._cached_search):
             # Reuse what the previous search read about each task, so that unchanged tasks are not read again.
             known_failures = {} if self._cached_search is None else self._cached_search.next_cache
@@ -53,7 +43,6 @@ class FailureHandlers:
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
             self._cached_index = index
         visible = requester.principal.queues
-        # Each row shows a trend, for which failures are counted in time buckets of `STEP_MS`.
         current_bucket = self._clock.wall_ms() // STEP_MS
         # Using the filter in an older format would end the downgrade window.
         has_key_filter = message.handled and self._replica.machine.format >= KEY_FILTER_FORMAT

@@ -24,8 +24,6 @@ _NO_HISTORY: Final[NodeHistory] = {}
 
 @attrs.frozen(eq=False)
 class HistoryHandlers:
-    """The handlers that collect the nodes' recent statistics for charts."""
-
     _replica: Replica
     _statistics: Statistics
     _remote_nodes: RemoteNodes
@@ -86,8 +84,6 @@ class HistoryHandlers:
     def _local_history_for(self, time_span: int, visible: QueueScope) -> NodeHistory:
         """Return this node's chart data for the last ``HOUR`` or ``DAY``, summed over the queues that the caller may
         see.
-
-        ``lately`` holds each of those queues' counts for the last minute.
         """
         self._statistics.advance_time()
         last_minute = {name: counts for name, counts in self._last_minute_counts().items() if name in visible}
@@ -117,7 +113,6 @@ class HistoryHandlers:
         return by_type | times.export_queues(time_span, queue_numbers)
 
     def _last_minute_counts(self) -> dict[str, list[int]]:
-        """Return this node's event counts for the last minute, by queue name."""
         machine = self._replica.machine
         return {
             machine.queue_name(queue): counts

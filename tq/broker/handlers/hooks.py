@@ -37,8 +37,6 @@ def restrict_declarations(requester: Requester, existing: HookIndex, rows: list[
 
 @attrs.frozen(eq=False)
 class HookHandlers:
-    """The handlers for completion hooks."""
-
     _replica: Replica
     _auditor: Auditor
 
@@ -64,7 +62,6 @@ class HookHandlers:
         self._auditor.propose(requester, command, operations=1, size=ITEM_BYTES + text_bytes(queues), done=done)
 
     def _list(self, requester: Requester, rid: int) -> Iterator[None]:
-        """Send all visible hooks. This yields after each type, so that a long list does not block other clients."""
         views: list[HookView] = []
         for type_ in sorted(self._replica.machine.hooks.by_type):
             views += self._visible(requester, type_)

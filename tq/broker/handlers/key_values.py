@@ -76,11 +76,7 @@ class KeyValueHandlers:
 
     @handles(m.ReadNotes)
     def read(self, requester: Requester, message: m.ReadNotes) -> None:
-        """Handle a client's request for the values of some keys.
-
-        The request is served once this node has applied the log up to ``min_index``, so that the values are recent
-        enough. If it has a ``wait_ms``, it is a long poll that may also wait for a write to one of the keys.
-        """
+        """Reply with the values of some keys. With ``wait_ms``, the read may first wait for a write to one of them."""
         check_range("keys", len(message.keys), 1, limits.BATCH_TASKS_MAX)
         self._replica.when_applied(
             requester, message.rid, message.min_index, lambda: self._reply_or_wait(requester, message)
@@ -144,11 +140,9 @@ class KeyValueHandlers:
         return False
 
     def _check_remaining(self, waiter: KeyWaiter, unchecked: deque[str]) -> Iterator[None]:
-        """Finish checking whether a waiting read can be answered already, because one of its keys has a newer value.
+        """Check the rest of a waiting read's keys for a newer value, for as long as the read is waiting.
 
-        The read had too many keys to check at once, and ``unchecked`` holds the rest. This generator yields after each
-        batch, so that other clients are served. A write during such a pause is not missed, because the read is already
-        registered for its keys. The check stops when the read is no longer waiting.
+        A write between two chunks is not missed, because the read is already registered for its keys.
         """
         while unchecked and waiter in self._waiters_by_key.get(unchecked[0], ()):
             if self._find_newer(unchecked, waiter.message.after):
@@ -157,16 +151,12 @@ class KeyValueHandlers:
             yield
 
     def _wake(self, waiter: KeyWaiter) -> None:
-        """End a read that was waiting for a write, and send the client the current values of its keys."""
         self._remove_waiter(waiter)
         # A new read is rejected if too many large responses are being sent. This read skips that check, because it was
         # already accepted under the limit on waiting reads.
         self._reply(waiter.requester, waiter.message, skip_limit=True)
 
     def _remove_waiter(self, waiter: KeyWaiter) -> None:
-        """Unregister a read that was waiting for a write, including its timeout and its callback for a closed
-        connection.
-        """
         self._waiter_count -= 1
         self._watched_key_count -= len(waiter.message.keys)
         waiter.requester.on_close.pop(waiter.message.rid, None)
@@ -179,16 +169,12 @@ class KeyValueHandlers:
                 del self._waiters_by_key[key]
 
     def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
-        """Send the values of the requested keys, reading them in chunks so that other clients are served in between.
-
-        With ``skip_limit``, the read is not rejected even if too many large responses are in progress.
-        """
         self._replica.chunked_replies.reply(
             requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )
 
     def _read_values(self, requester: Requester, message: m.ReadNotes) -> Iterator[None]:
-        """Send the values of the requested keys, yielding regularly so that other clients are served in between.
+        """Send the values of the requested keys.
 
         If the values exceed ``BATCH_BYTES_MAX``, only the first ones are sent. The reply carries the log index at which
         reading began. A value may be newer than that index, in which case the client's next read returns it again.

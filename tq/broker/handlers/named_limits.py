@@ -35,8 +35,6 @@ CHANGE_BYTES: Final = 2_048
 
 @attrs.frozen(eq=False)
 class LimitHandlers:
-    """The handlers for named limits."""
-
     _replica: Replica
     _leadership: Leadership
     _auditor: Auditor

@@ -35,8 +35,8 @@ JSON_TYPES: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
 def check_promise_value(txn: ReadTxn, id: bytes, content_type: str, data: bytes) -> None:
     """Raise InvalidRequest if the value that completes a promise does not match the promise's JSON Schema.
 
-    Only the first completion counts, so a wrong value would be permanent. This check is best effort: it skips unknown
-    promises, promises without a schema, large values and values that are not valid JSON.
+    This check is best effort: it skips unknown promises, promises without a schema, large values and values that are
+    not valid JSON.
     """
     raw = txn.get(Table.SPECS, id)
     if raw is None or content_type != JSON or len(data) > VALIDATED_BYTES_MAX:

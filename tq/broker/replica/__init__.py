@@ -1,1 +1,4 @@
-"""This node's copy of the state: log application, events, snapshots and backups."""
+"""This node's copy of the state: log application, events, snapshots and backups.
+
+Start with ``replica.py``, and then read ``applier.py``.
+"""

@@ -159,10 +159,7 @@ class Applier:
         self._background.close()
 
     def on_state_replaced(self) -> None:
-        """Continue after this node has installed a snapshot from the leader, which replaced the store's contents.
-
-        The state machine is created again from the store, and the applied index jumps to the snapshot's index.
-        """
+        """Continue after this node has installed a snapshot from the leader, which replaced the store's contents."""
         if self.store.checkpointed_index < self.applied_index:
             raise AssertionError("the snapshot is older than the applied state")
         self.machine = self._new_machine()
@@ -206,8 +203,7 @@ class Applier:
     def _grow_and_replay(self) -> None:
         """Enlarge the store after it has become full, and restore the state at the applied index.
 
-        LMDB's memory map can grow only between transactions. The changes since the last commit are therefore rolled
-        back, and their log entries are applied again. The results are discarded, because they were already delivered.
+        LMDB's memory map can grow only between transactions, so this rolls back and replays the uncommitted entries.
         """
         self._replay_count += 1
         self.store.rollback()

@@ -45,7 +45,6 @@ class BackupManager:
     """Creates backups and serves their chunks."""
 
     def __init__(self, context: NodeContext, applied_index: Callable[[], int]) -> None:
-        """``applied_index`` returns this node's current applied index."""
         # Returns the client address of another node that can serve a backup. ``Broker`` sets it.
         self.find_intact_address: Callable[[], str | None] = lambda: None
         self._store, self._clock = context.store, context.clock
@@ -92,7 +91,6 @@ class BackupManager:
         self._answer(backup)
 
     def tick(self) -> None:
-        """Advance every backup."""
         self.streams.tick()
         for backup in list(self._backups.values()):
             if backup.pending_request is None and self._clock.monotonic_ms() >= backup.expires_ms:
@@ -110,11 +108,6 @@ class BackupManager:
     # ---- internals --------------------------------------------------------------------------------
 
     def _create(self, index: int, *, includes_members: bool) -> Backup:
-        """Register a new backup that must include the log up to ``index``. Raise Backpressure if too many are in
-        progress.
-
-        ``includes_members`` means that the client also wants the list of the cluster's members.
-        """
         # The backups of interrupted commands must not block the next attempt.
         orphan = next((backup for backup in self._backups.values() if backup.reader is None), None)
         if len(self._backups) >= limits.BACKUPS_MAX and orphan is not None:

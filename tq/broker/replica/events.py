@@ -81,11 +81,7 @@ class EntryEvents:
         return rows
 
     def rows_by_task(self, task_ids: Set[bytes | None]) -> dict[bytes, list[Row]]:
-        """Return the entry's events for these tasks, by task ID.
-
-        An event's ordinal is its position among the entry's events. Consecutive events that differ only in their task
-        and fencing token are stored together as a run.
-        """
+        """Return the entry's events for these tasks, by task ID."""
         rows_by_id: dict[bytes, list[Row]] = {}
         first_ordinal = 0
         for run in self.events.runs:
@@ -110,18 +106,15 @@ class EntryEvents:
         return bool(used) and not queues.find_hidden(used)
 
     def _names(self, run: EventRun) -> tuple[str, str]:
-        """Return the queue name and task type name of a series of similar events, which stores them as numbers."""
         machine = self.applier.machine
         return machine.queue_name(run.queue), machine.type_name(run.type)
 
 
 def _fences(run: EventRun) -> Any:
-    """Return the fencing tokens of a series of similar events (a *run*), or endless zeros if it stores none."""
     return repeat(0) if run.fences is None else run.fences
 
 
 def encode_frames(rows: list[Row]) -> list[bytes]:
-    """Encode rows as frames of at most ``FRAME_EVENTS_MAX`` events."""
     return [cbor.dumps(rows[start : start + FRAME_EVENTS_MAX]) for start in range(0, len(rows), FRAME_EVENTS_MAX)]
 
 
@@ -150,11 +143,7 @@ class EventStream:
     """Delivers events to subscriptions. Its length is the number of subscriptions."""
 
     def __init__(self, applier: Applier, run_job: Callable[[Iterator[None]], object]) -> None:
-        """Create a stream without subscribers.
-
-        ``run_job`` runs a generator to its end, and lets the broker do other work at each ``yield``. The stream uses it
-        to send events to many subscribers without blocking the event loop.
-        """
+        """``run_job`` runs a generator to its end, and lets the broker do other work at each ``yield``."""
         self._applier = applier
         self._run_job = run_job
         self._index = 0  # The last entry that ``on_applied`` has received.
@@ -219,11 +208,7 @@ class EventStream:
         return self._count_by_client.get(requester, 0)
 
     def replay(self, requester: Requester, rid: int, after: list[int]) -> None:
-        """Send a subscriber that has reconnected the buffered events that it missed.
-
-        ``requester`` and the request ID ``rid`` identify the subscription. ``after`` is the last event that the client
-        has, as ``[log index, position among that entry's events]``.
-        """
+        """Send a subscriber that has reconnected the buffered events that it missed."""
         key = (requester, rid)
         subscription = self._subscriptions[key]
         task_id = subscription.id
@@ -239,9 +224,7 @@ class EventStream:
         subscription.after = max(after, self._current_position)
 
     def unsubscribe(self, requester: Requester, rid: int) -> None:
-        """Remove the subscription that a client opened with request ID ``rid`` from all indexes, if it still exists."""
         key = (requester, rid)
-        # Remove the callback that would unsubscribe when the client's connection closes.
         requester.on_close.pop(key, None)
         subscription = self._subscriptions.pop(key, None)
         if subscription is None:
@@ -285,15 +268,10 @@ class EventStream:
 
     @property
     def _current_position(self) -> Row:
-        """The position after all events that were applied so far, as ``[log index, position within that entry]``."""
         return [self._index, ORDINAL_MAX]
 
     def _send_all(self) -> Iterator[None]:
-        """Send the events of each unsent log entry to the subscribers, yielding regularly so that other work can run.
-
-        Subscriptions to all tasks, which are stored under the task ID None, are served first. ``frame_cache`` lets
-        subscribers with the same filter share the encoded events.
-        """
+        """Send the events of each unsent log entry, first to the subscribers that follow all tasks."""
         while self._unsent:
             batch, work_since_yield = self._unsent[0], 0
             frame_cache: FrameCache = {}
@@ -318,13 +296,10 @@ class EventStream:
     def _send(
         self, subscription: Subscription, batch: EntryEvents, frame_cache: FrameCache, rows: list[Row] | None = None
     ) -> int:
-        """Send one log entry's events to one subscription, skipping those that it has already seen or filters out.
+        """Send one entry's events to one subscription, and return the cost in the units of ``CHUNK_COST``.
 
-        ``rows`` are the events of the subscription's task, or None if it follows all tasks. ``frame_cache`` shares the
-        encoded frames among subscribers with the same queues and filter. A subscriber with too much unread output is
-        unsubscribed. Return an estimate of the work done, where one unit is the cost of sending to one subscriber.
+        ``rows`` are the events of the subscription's task, or None if it follows all tasks.
         """
-        # The last event that the subscriber has: its log index, and its position (ordinal) within that entry.
         index, ordinal = subscription.after
         if batch.index < index or (subscription.requester, subscription.rid) not in self._subscriptions:
             return 0

@@ -30,11 +30,7 @@ class FollowerRead:
     def __init__(
         self, applier: Applier, waits: WaitRegistry, handle_request: Callable[[Requester, m.Message], None]
     ) -> None:
-        """Create an object that sends requests through ``handle_request`` as if it were a client of this node.
-
-        The public attributes are those that the broker expects of a client connection. They describe an open connection
-        with admin permissions.
-        """
+        """The public attributes describe an open client connection with admin permissions."""
         self.peer = "this node"
         self.principal = ADMIN_KEY_FILE_CLIENT
         self.is_local = False
@@ -57,7 +53,6 @@ class FollowerRead:
             self._send_next()
 
     def _send_next(self) -> None:
-        """Request the leader's commit index on behalf of all queued callers, if there are any."""
         self._in_flight, self._queued = self._queued, []
         if self._in_flight:
             self._rid += 1
@@ -66,11 +61,6 @@ class FollowerRead:
             self._handle_request(self, m.Keys(self._rid, "index"))
 
     def _finish(self, error: TqError | None) -> None:
-        """Tell the waiting callers that this node has caught up with the leader, or pass them the ``error``.
-
-        Callers that arrived after the request for the commit index was sent need a newer index, so send another
-        request.
-        """
         callbacks, self._in_flight = self._in_flight, []
         for done in callbacks:
             done(error)
@@ -80,13 +70,7 @@ class FollowerRead:
     # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
-        """Receive the leader's response to this node's request for the commit index.
-
-        The broker treats this object as a client connection, so it delivers the response by calling ``send``. The
-        response is a ``KeysReply``, because the index is requested through the message for API keys.
-
-        The waiting callers are notified once this node has applied that index, or when an error occurs.
-        """
+        """Receive the leader's commit index, and finish once this node has applied it."""
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             # A leader of 0.1.0 lacks this request. It has no API keys to catch up with, so that counts as success.
@@ -99,12 +83,10 @@ class FollowerRead:
         return True
 
     def _on_wait_finished(self, in_time: bool) -> None:
-        """Notify the waiting callers that this node has caught up with the leader, or that the wait timed out."""
         timeout_error = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
         self._finish(None if in_time else timeout_error)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
-        """Receive an error in response to the request for the commit index, and pass it to the waiting callers."""
         self._finish(error)
 
     def accept_hello(self, reply: m.HelloReply) -> None:

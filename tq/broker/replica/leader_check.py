@@ -35,15 +35,12 @@ class LeaderCheck:
         if self._context.node.membership.is_only_voter:  # A single voter is a quorum.
             proceed(self._applier.applied_index)
             return
-        # `start_read` begins Raft's read index check, and returns the ticket by which `on_reads_finished` finds this
-        # request. Waking the Raft node's loop makes it contact the followers.
         self._pending[self._context.node.start_read()] = requester, rid, proceed
         self._context.wake()
 
     def on_reads_finished(self, results: Sequence[ReadResult]) -> None:
         """Continue or fail the requests whose leadership check has finished."""
         for result in results:
-            # The ticket identifies the check that `confirm` started for a request.
             requester, rid, proceed = self._pending.pop(result.ticket)
             # A successful check returns the commit index. None means that this node has lost its leadership.
             if result.index is None:

@@ -15,10 +15,7 @@ from tq.system import Clock
 
 
 class LogTime:
-    """The clock for the timestamps of Raft log entries, which never runs backwards.
-
-    It follows the median of the voters' wall clocks.
-    """
+    """The clock for the timestamps of Raft log entries, which never runs backwards."""
 
     def __init__(self, clock: Clock, start_ms: int, offsets_ms: Callable[[], Iterable[int]] = lambda: ()) -> None:
         """Create the clock, starting at ``start_ms``, the timestamp of the last applied log entry.
@@ -33,9 +30,6 @@ class LogTime:
     def now_ms(self) -> int:
         """Return the current log time, which is at least the timestamp of every known entry.
 
-        Log time is normally the median of the voters' wall clocks. If that median was set back, log time instead
-        advances at half speed from the last entry, until the median catches up.
-
         Unlike ``next_ms``, this method does not record its result as the latest timestamp. It also runs on followers,
         whose clocks may be wrong. Log time never runs backwards, so a recorded wrong value would distort the timestamps
         if this node became the leader.
@@ -43,11 +37,7 @@ class LogTime:
         return int(max(self._median_wall_ms(), self._half_speed_ms()))
 
     def next_ms(self) -> int:
-        """Return the timestamp for an entry that this node proposes now, and record it as the latest one.
-
-        This is the voters' median wall time. If that was set back, log time advances at half speed from the last entry
-        instead, so that it neither stops nor runs backwards.
-        """
+        """Return the timestamp for an entry that this node proposes now, and record it as the latest one."""
         self._last_ms = max(float(self._median_wall_ms()), self._half_speed_ms())
         self._last_monotonic_ms = self._clock.monotonic_ms()
         return int(self._last_ms)
@@ -77,15 +67,8 @@ class LogTime:
         return max(0, self.now_ms() - self._median_wall_ms())
 
     def _half_speed_ms(self) -> float:
-        """Return the last entry's timestamp plus half of the real time that has passed since then.
-
-        This is the lower limit for log time. If the wall clocks are set back, log time keeps advancing at this speed,
-        which is slow enough for the wall clocks to catch up.
-        """
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
-        """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""
-        # Each offset is how far another voter's clock is ahead of this node's. The 0 stands for this node.
         offsets_ms = sorted([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offsets_ms[(len(offsets_ms) - 1) // 2]  # The lower of two medians.

@@ -150,10 +150,6 @@ class PubSub:
     # ---- publishing -----------------------------------------------------------------------------
 
     def _drain_publish_queue(self, requester: Requester) -> Iterator[None]:
-        """Handle one client's queued publish requests in order, and reply to each with the number of deliveries.
-
-        A request's ``words`` are the messages to publish. This generator yields regularly, so that other work can run.
-        """
         queue = self._publish_queues[requester]
         while queue:
             delivery_count = yield from self._publish(queue[0].words)
@@ -162,12 +158,7 @@ class PubSub:
         del self._publish_queues[requester]
 
     def _publish(self, items: Sequence[PubSubMessage]) -> Generator[None, None, int]:
-        """Deliver ``[topic, key, data]`` messages to their subscribers, yielding regularly so that other work can run.
-
-        A subscription matches a message's topic with either the same key or the key None. Each subscriber receives all
-        its matching messages together, in their original order and without duplicates. Return the number of messages
-        delivered, summed over all subscribers.
-        """
+        """Deliver messages to their subscribers, and return the number of deliveries."""
         positions_by_topic: dict[Topic, list[int]] = {}
         for position, (topic, key, _data) in enumerate(items):
             for matching_key in (key, None):
@@ -221,7 +212,6 @@ class PubSub:
         return subscriber
 
     def _remove_subscriber(self, subscriber: Subscriber) -> None:
-        """Remove a subscriber, together with its timer, its buffered messages and its subscriptions."""
         if subscriber.deadline is not None:
             subscriber.deadline.cancel()
         del self._subscribers[subscriber.id]
@@ -253,7 +243,6 @@ class PubSub:
         return sent
 
     def _drop_oldest(self, subscriber: Subscriber) -> None:
-        """Remove a subscriber's oldest buffered message, because it was acknowledged or the buffers are too large."""
         size, _data = subscriber.messages.popleft()
         subscriber.size -= size
         self._size -= size
@@ -276,14 +265,10 @@ class PubSub:
         return size
 
     def _await_next_poll(self, subscriber: Subscriber) -> None:
-        """Mark a subscriber as not polling, and remove it unless it polls again within
-        ``PUBSUB_SUBSCRIBER_KEEP_MS``.
-        """
         subscriber.pending_poll = None
         self._set_deadline(subscriber, limits.PUBSUB_SUBSCRIBER_KEEP_MS, self._remove_subscriber)
 
     def _set_deadline(self, subscriber: Subscriber, wait_ms: int, callback: Callable[[Subscriber], object]) -> None:
-        """Replace a subscriber's deadline with one that passes it to ``callback`` after ``wait_ms``."""
         if subscriber.deadline is not None:
             subscriber.deadline.cancel()
 

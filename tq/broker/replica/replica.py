@@ -39,8 +39,6 @@ CHECKPOINT_LOW_DISK_BYTES: Final = 64 * limits.KIB
 
 
 class Replica:
-    """This node's copy of the replicated state, together with its waits, event stream, snapshots and backups."""
-
     def __init__(
         self,
         context: NodeContext,
@@ -147,7 +145,6 @@ class Replica:
             return
 
         def reached(in_time: bool) -> None:
-            # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(rid, None)
             if in_time:
                 run_or_send_error(requester, rid, proceed)
@@ -159,8 +156,7 @@ class Replica:
                 )
                 requester.send_error(rid, timeout_error)
 
-        # The wait has the same time limit as a worker's long poll for tasks. ``wait_for_index`` returns a function that
-        # cancels the wait, which is stored under the request's ID (``rid``).
+        # The wait has the same time limit as a worker's long poll for tasks.
         requester.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
 
     def on_state_replaced(self) -> None:

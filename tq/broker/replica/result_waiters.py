@@ -75,7 +75,6 @@ class WaitRegistry:
         return self._wait_for(self._by_task, (id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
-        """End the waits for the signal ``name`` to task ``id``, and pass True (success) to their callbacks."""
         self._finish_all(self._by_task, (id, name), True)
 
     def wait_for_values(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
@@ -93,10 +92,6 @@ class WaitRegistry:
     def _wait_for(
         self, table: WaitTable, key: object, wait_ms: int, callback: Callable[[bool], None]
     ) -> Callable[[], object]:
-        """Register a wait for the task or signal that ``key`` identifies, and return a function that cancels it.
-
-        ``callback`` receives True when the event happens, or False after ``wait_ms``.
-        """
         wait = self._create(callback)
         table.setdefault(key, {})[wait] = None
         wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(table, key, wait, False))
@@ -119,11 +114,7 @@ class WaitRegistry:
         return lambda: self._remove(self._by_index, index, wait)
 
     def on_applied(self, index: int, events: EventBatch) -> None:
-        """End the waits that the newly applied log entry satisfies: those for its ``index``, and for the tasks that it
-        finished.
-
-        ``events`` holds the entry's task events in *runs*. Each run has one kind of event and the IDs of its tasks.
-        """
+        """End the waits for this entry's index, and for the tasks that it has finished."""
         for table in (self._by_task, self._by_values):
             for run in events.runs if table else ():
                 if run.kind in FINAL_EVENTS and not table.keys().isdisjoint(run.ids):
@@ -132,7 +123,6 @@ class WaitRegistry:
         self.on_index_applied(index)
 
     def on_index_applied(self, index: int) -> None:
-        """End the waits for all log indexes up to ``index``, and pass True (success) to their callbacks."""
         while self._indexes and self._indexes[0] <= index:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
@@ -161,7 +151,6 @@ class WaitRegistry:
         return self._count
 
     def _create(self, callback: Callable[[bool], None]) -> Wait:
-        """Create a wait. Raise Backpressure at the limit."""
         if self._count >= limits.WAITS_MAX:
             raise Backpressure(
                 "this node has reached its limit of concurrent wait requests. Try again later", retry_after=1
@@ -183,11 +172,9 @@ class WaitRegistry:
         return True
 
     def _finish(self, table: WaitTable, key: object, wait: Wait, happened: bool) -> None:
-        """End a wait unless it has already ended. Its callback receives ``happened``, which is False for a timeout."""
         if self._remove(table, key, wait):
             wait.callback(happened)
 
     def _finish_all(self, table: WaitTable, key: object, happened: bool) -> None:
-        """End all waits for ``key``. Their callbacks receive ``happened``, which is False for a timeout."""
         for wait in list(table.get(key, ())):
             self._finish(table, key, wait, happened)

@@ -11,8 +11,6 @@ from tq.model.status import ByteProgress
 
 
 class SnapshotManager:
-    """One interface for creating snapshots on the leader and installing them on a follower."""
-
     def __init__(
         self, context: NodeContext, on_installed: Callable[[], None], is_disputed: Callable[[], bool] = lambda: False
     ) -> None:

@@ -282,7 +282,6 @@ class StoreStreams:
         return stream
 
     def tick(self) -> None:
-        """Advance every stream."""
         for stream, cursors in list(self._cursors.items()):
             if not stream.is_closed:
                 stream.advance()

@@ -47,7 +47,6 @@ class SubscriptionHandlers:
             return
 
         def on_wait_over(in_time: bool) -> None:
-            # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(message.rid, None)
             if in_time or resume_after[0] <= self._committed_index:
                 self._subscribe(requester, message, resume_after)
@@ -72,18 +71,12 @@ class SubscriptionHandlers:
     ) -> None:
         """Register an event subscription, reply, and resend the buffered events that follow ``resume_after``.
 
-        ``resume_after`` identifies the last event that the client received, as ``[log index, number of the event within
-        that entry]``. None requests only new events.
-
-        The reply tells the client whether it has missed events that are no longer buffered. With ``has_gap``, the reply
-        always reports missed events.
+        If ``resume_after`` is None, only new events are sent. With ``has_gap``, the reply always reports missed events.
         """
         start_after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
         # New events start after the last event (``ORDINAL_MAX``) of the last committed entry.
         if start_after is None and committed_index > applied_index:
             start_after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.
-        # ``message.only`` is the client's event filter. ``is_complete`` is False if requested events are no longer
-        # buffered.
         is_complete = self._events.subscribe(
             requester, message.rid, message.id, start_after, EventFilter.from_row(message.only)
         )

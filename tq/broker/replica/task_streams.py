@@ -65,12 +65,10 @@ class TaskStreams:
         self._read_count = 0  # The total number of those requests.
 
     def retain(self, message: m.Tell) -> None:
-        """Buffer the published messages that are partial results of tasks, and respond to the clients that wait for
-        them.
+        """Buffer the messages that are partial results of tasks, and respond to the clients that wait for them.
 
-        A message is a partial result if its topic is a task's queue and its key is that task's ID. A key that ends in
-        ``SOURCE_KEY_SUFFIX`` marks a metadata message instead. Its ``Source`` identifies the producer of that task's
-        following messages.
+        A key that ends in ``SOURCE_KEY_SUFFIX`` marks a metadata message, whose ``Source`` identifies the producer of
+        that task's following messages.
         """
         sources: dict[tuple[str, str], Source | None] = {}
         tasks_by_message_key: dict[tuple[str, str], StreamKey | None] = {}
@@ -130,10 +128,7 @@ class TaskStreams:
     # ---- Writing --------------------------------------------------------------------------------------
 
     def _find_task(self, topic: str, message_key: str) -> StreamKey | None:
-        """Return ``(queue, task ID)`` if a published message is a task's partial result, or else None.
-
-        That is the case if the message's key is the ID of an existing task, and its topic is that task's queue.
-        """
+        """Return ``(queue, task ID)`` if a published message is a task's partial result, or else None."""
         try:
             id = uuid.UUID(message_key).bytes if len(message_key) == UUID_CHARS else None
         except ValueError:
@@ -145,9 +140,7 @@ class TaskStreams:
         # The buffer is removed and inserted again, which keeps the buffers in the order of their last writes.
         buffer = self._buffers.pop(key, None)
         if buffer is None:
-            # A listener may still have an offset from an evicted buffer or an earlier leader. New offsets start at the
-            # current time in microseconds, above all earlier ones, so that such a listener learns that it missed
-            # results.
+            # New offsets must exceed all earlier ones, so that a listener with an old offset notices the gap.
             buffer = StreamBuffer(max(self._clock.wall_ms() * 1000, self._highest_offset + 1))
         else:
             self._size -= buffer.size
@@ -159,11 +152,9 @@ class TaskStreams:
         while self._size > limits.STREAMS_TOTAL_BYTES_MAX:
             self._drop_oldest()
         if self._expiry is None:
-            # No timer for dropping idle buffers is running yet, so start it.
             self._expire()
 
     def _drop_oldest(self) -> None:
-        """Discard the buffer of the task whose last partial result is the oldest."""
         key, buffer = self._buffers.popitem(last=False)
         self._size -= buffer.size
         del self._written_ms[key]
@@ -182,10 +173,6 @@ class TaskStreams:
     # ---- Reading --------------------------------------------------------------------------------------
 
     def _wake(self, reads: list[_Read]) -> Iterator[None]:
-        """Respond to the requests that were waiting for a task's next partial result.
-
-        There may be thousands of them, so this generator yields regularly to let other work run.
-        """
         cost = 0
         for read in reads:
             sent_bytes = self._finish(read)

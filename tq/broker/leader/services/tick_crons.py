@@ -38,8 +38,6 @@ CATCH_UP_RUNS: Final = {"once": 1, "skip": 0, "all": limits.CRON_MISSED_MAX}
 
 
 class CronService:
-    """The leader's service that proposes the runs of cron schedules when they are due."""
-
     def __init__(self, context: NodeContext, replica: Replica, propose: Propose) -> None:
         self._replica = replica
         self._random = context.random
@@ -74,7 +72,6 @@ class CronService:
                 )
                 continue
             try:
-                # The second and third arguments estimate how many tasks the command changes, and its size in bytes.
                 self._propose(
                     command, OPERATIONS, COMMAND_BYTES + len(schedule.plan.task), self._make_callback(command)
                 )
@@ -92,15 +89,8 @@ class CronService:
         return max(0, self._first_due_ms - self._replica.log_time.now_ms())
 
     def _make_callback(self, command: CronTick | CronMove) -> Callable[[object, int], None]:
-        """Return the function to call when a schedule's command has been applied.
-
-        The command either submits a run (``CronTick``) or skips missed runs (``CronMove``). The function logs skipped
-        and rejected runs. Once no command is in flight, it looks for further schedules that are due.
-        """
-
         def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
-            # The schedule skipped runs. A long gap takes several commands, so their counts are added up.
             if result == MOVED and isinstance(command, CronMove):
                 self._missed_counts[command.name] = self._missed_counts.get(command.name, 0) + command.missed
             # Log the total once the skipping is over: a run was proposed, or no further run is due.
@@ -137,8 +127,7 @@ class CronService:
 def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | CronMove:
     """Return the command for a due schedule: a run (``CronTick``), or a skip to a later time (``CronMove``).
 
-    A run is missed if it is overdue by more than the schedule's grace period. The misfire policy decides how many
-    missed runs are still submitted, and the others are skipped. ``id`` is the ID for the task of a run.
+    ``id`` is the ID for the task of a run.
 
     Raises:
         InvalidRequest: This node cannot parse the schedule's expression or time zone.
