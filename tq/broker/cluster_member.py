@@ -160,7 +160,6 @@ class Member:
         """Update the peer connections after a change to the members, their data directories or their addresses."""
         previous_peers = self._peer_entries()
         self.broker.router.address_book.refresh()
-        # A removed node stays connected for a while, so that it learns that its removal was committed.
         for id in sorted(previous_peers.keys() - self._peer_entries().keys()):
             self._recently_removed[id] = previous_peers[id]
             self.broker.deadlines.call_later(REMOVED_PEER_LINGER_MS, partial(self._disconnect_removed, id))
@@ -173,21 +172,16 @@ class Member:
         self._was_only_voter = self.node.membership.is_only_voter
 
     def _rotate_rollback_token(self) -> None:
-        """Create and announce a new rollback token, which lets peers detect an older copy of this data directory."""
         self._identity.generate_token()
         self._table.broadcast_tokens()
 
     def _disconnect_removed(self, id: str) -> None:
-        """Disconnect from a removed node, after it has had time to learn that its removal was committed."""
         self._recently_removed.pop(id, None)
         self._update_connections()  # The new list of peers omits the node, which closes the connection to it.
         self._drop_outdated_peers()  # This closes the connection that the node has opened.
 
     def _drop_outdated_peers(self) -> None:
-        """Disconnect peers that were removed from the cluster, or whose data directory has been replaced.
-
-        A node that was only just removed stays connected, so that it learns about its removal.
-        """
+        """Disconnect peers that were removed from the cluster, or whose data directory has been replaced."""
         self._table.disconnect_rejected(
             lambda ident: ident.node_id not in self._recently_removed and self._identity.should_disconnect(ident)
         )
@@ -211,10 +205,7 @@ class Member:
     def _update_connections(self) -> None:
         """Update the set of nodes that this node connects to.
 
-        The set contains the other members, the nodes that have asked to join, and recently removed nodes, which must
-        still learn of their removal. It also contains unlisted peers, which send messages although this node's possibly
-        outdated member list lacks them. If a node is in several of these groups, the address on the right of ``|``
-        wins.
+        If a node is in several of these groups, the address on the right of ``|`` wins.
         """
         joining = {entry.id: entry for entry in self._join_requests.entries}
         self._connect(
@@ -222,7 +213,6 @@ class Member:
         )
 
     def _peer_entries(self) -> dict[str, PeerEntry]:
-        """Return the addresses of the other members, by node ID."""
         address_book = self.broker.router.address_book
         return {entry.id: entry for entry in address_book.nodes if entry.id in address_book.peer_ids}
 

@@ -116,7 +116,6 @@ class BrokerProcess:
         if self.identity.is_formed:
             return
         async with trio.open_nursery() as nursery:
-            # A new node first waits for a while to hear from its peers, and only then agrees to form a new cluster.
             nursery.start_soon(self._allow_new_cluster_after_delay)
             await self._reject_clients_until(peers, peers.wait_until_formed, lambda: self.identity.bootstrap_obstacle)
             nursery.cancel_scope.cancel()
@@ -135,9 +134,7 @@ class BrokerProcess:
         return describe_peer_conflict(self.config.node.id, peers) if peers else None
 
     async def _wait_for_conflict(self, node: Node, *, exists: bool) -> None:
-        """Wait until some of this node's peers belong to another cluster, or, if ``exists`` is False, until none of
-        them does.
-        """
+        """Wait until a conflict with another cluster exists or, if ``exists`` is False, until it has ended."""
         while (self._describe_conflict(node) is not None) != exists:
             changed = trio.Event()
             self.identity.on_conflict_change = changed.set
@@ -274,7 +271,6 @@ class BrokerProcess:
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)
             stack.callback(broker.replica.scan.close)
-            # Exclude the objects created so far from garbage collection, which shortens its pauses.
             freeze_garbage()
             self._log_start(broker)
             self.broker = broker
@@ -346,15 +342,11 @@ class BrokerProcess:
             self._log.warning(f"the data directory {self.disk.durability_risk}")
 
     def _detach_broker(self) -> None:
-        """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped.
-
-        The health endpoints respond as they did during startup: the process is alive, but not ready.
-        """
+        """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped."""
         self.broker = None
         self.systemd.unwatch()
         self.endpoints.routes.clear()
         self.endpoints.routes.update(bootstrap_routes(self.identity))
-        # API keys can no longer be validated, so use the rule that denies access whenever they are required.
         self.endpoints.visible_queues = self._visible_queues_without_broker
 
     def _visible_queues_without_broker(self, _key: object) -> QueueScope | None:
@@ -365,9 +357,6 @@ class BrokerProcess:
         return None if self.config.requires_api_keys else ALL_QUEUES
 
     def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
-        """Create the broker for this store and Raft node. ``peers`` is None on a single node, which has no cluster
-        secret and sends no messages to other nodes.
-        """
         cluster_id = self.identity.cluster_id
         assert cluster_id is not None
         send = send_nowhere if self.peers is None else self.peers.table.send

@@ -1,1 +1,4 @@
-"""The broker of an embedded queue. ``tq/system/queue_directory.py`` describes how it is started and stopped."""
+"""The broker of an embedded queue. Start with ``main.py``.
+
+``tq/system/queue_directory.py`` describes how it is started and stopped.
+"""

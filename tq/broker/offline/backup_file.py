@@ -62,10 +62,7 @@ class BackupHeader:
     members: Sequence[Sequence[str]] = ()
 
     def encode(self) -> bytes:
-        """Return the start of a backup file, which is followed by the copy of the store.
-
-        It consists of a fixed-size prefix with the header's length and checksum, and then the header as CBOR.
-        """
+        """Return the start of a backup file, which is followed by the copy of the store."""
         body = cbor.dumps(attrs.asdict(self))
         return _PREFIX.pack(MAGIC, FORMAT, len(body), crc32c(body)) + body
 

@@ -96,8 +96,7 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
 def check_not_restored(disk: Disk) -> None:
     """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
     record = bootstrap.read_identity(disk)
-    # The directory's identity record has ``is_restored`` from the start of a restore until the new cluster forms. Its
-    # ``admitted_index`` is set only when the restore finishes, so it tells a completed restore from an interrupted one.
+    # ``is_restored`` stays set until the new cluster forms.
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
             "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
@@ -125,7 +124,6 @@ def restore(
     header = read_header(stream)
 
     def fill(store: LmdbStore) -> tuple[BackupHeader, list[str]]:
-        """Copy the backup's data into a staging file (``intake``), and then make that file the store's state."""
         intake = store.intake()
         for data in read_state(stream, header):
             intake.write(data)
@@ -247,11 +245,7 @@ def _abandon(disk: Disk, old_identity: bytes | None) -> None:
 
 
 def _reset_identity(disk: Disk, data: bytes | None) -> None:
-    """Put back the content (``data``) that the data directory's identity file had before a failed restore.
-
-    That file identifies the node's directory and cluster, and a restore overwrites it. None means that the file did not
-    exist, so it is deleted.
-    """
+    """Put back the identity file's earlier content, or delete the file if ``data`` is None."""
     if data is not None:
         checksummed_file.replace(disk, bootstrap.FILE_NAME, data)
     elif disk.exists(bootstrap.FILE_NAME):
@@ -281,7 +275,6 @@ def _restore(
             "clock, and run this command again"
         )
     with ExitStack() as undo:
-        # `begin` overwrites the file that identifies the node and its cluster, so save its content for the undo.
         old_identity = checksummed_file.read(disk, bootstrap.FILE_NAME)
         begin(disk, random, node_id)
         undo.callback(_abandon, disk, old_identity)
@@ -310,11 +303,7 @@ def _data_files(disk: Disk) -> list[str]:
 
 
 def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> int:
-    """Turn a restored state into that of a new cluster, and return the log index at which it is checkpointed.
-
-    This closes all worker sessions and deletes the old cluster's ID. Without ``with_keys``, it also deletes the API
-    keys. Raises StoreFull if the store must grow first.
-    """
+    """Close all worker sessions and delete the old cluster's ID. Raises StoreFull if the store must grow first."""
     txn = store.txn
     if not with_keys:
         Keyring(txn).delete_all(txn)

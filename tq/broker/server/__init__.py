@@ -1,1 +1,1 @@
-"""The broker's sockets, TLS and health endpoints."""
+"""The broker's sockets, TLS and health endpoints. Start with ``listen.py`` for clients, or ``peers.py`` for nodes."""

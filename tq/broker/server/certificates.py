@@ -76,7 +76,6 @@ class CertificateMonitor:
                 f"keeping the previous certificates because the new ones are unusable: {'; '.join(problems)}"
             )
             return
-        # Hand the new TLS contexts to the listener for clients and to the connections between nodes, where those exist.
         if self._clients is not None and client_context is not None:
             self._clients.context = client_context
         if self._peers is not None and peer_contexts is not None:

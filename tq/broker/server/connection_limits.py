@@ -128,10 +128,7 @@ class ConnectionLimits:
         return len(self._admitted) > self.clients_max * CROWDED_SHARE
 
     def is_flooded_by(self, peer: str) -> bool:
-        """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections.
-
-        The caller then closes new connections from that address without a response. A limit of 0 means no limit.
-        """
+        """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections."""
         return 0 < self._address_max * 2 <= self._counts_by_host[_host_of(peer)]
 
     def add(self, connection: Connection) -> None:
@@ -150,7 +147,7 @@ class ConnectionLimits:
             Backpressure: The client's IP address has too many connections, or the broker is at its connection limit and
                 no connection can be evicted.
         """
-        # A limit of 0 means no limit. The count already includes this connection.
+        # The count already includes this connection.
         if 0 < self._address_max < self._counts_by_host[_host_of(connection.origin)]:
             raise Backpressure(
                 f"this broker accepts at most {self._address_max} connections from one address "
@@ -179,8 +176,6 @@ class ConnectionLimits:
     def _evict_idle(self, now_s: float) -> bool:
         """Evict the oldest connection that has never sent a request. Return False if none is old enough."""
         while self._idle_since_s:
-            # ``_idle_since_s`` lists connections by admission time. It can still include some that have since sent a
-            # request.
             connection, since_s = next(iter(self._idle_since_s.items()))
             if connection.has_sent_request:
                 del self._idle_since_s[connection]
@@ -198,7 +193,6 @@ def _host_of(peer: str) -> str:
 
 
 def _evict(connection: Connection) -> None:
-    """Close a connection that has never sent a request, to make room for another one, after telling the client why."""
     reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
     # A client that has completed its handshake (OPEN) receives GOAWAY. Any other client gets a retryable error.
     if connection.protocol.state is State.OPEN:

@@ -110,7 +110,6 @@ class HealthConnections:
 
     def add(self, scope: trio.CancelScope) -> None:
         """Register a new connection. It counts as idle, and can be evicted, until it has sent a request."""
-        # The dictionary serves as an ordered set, so that the oldest connection can be evicted first.
         self._idle[scope] = None
 
     def mark_active(self, scope: trio.CancelScope) -> None:
@@ -164,7 +163,6 @@ async def _handle_request(
     connections.mark_active(scope)
     scope.deadline = math.inf
     response = _route_request(event, endpoints)
-    # A slow handler returns a generator, which computes the response in chunks so that other tasks can run.
     status, content_type, body = response if isinstance(response, tuple) else await _run_chunks(response)
     headers = [
         ("content-type", content_type),

@@ -74,7 +74,6 @@ class PeerNetwork:
             server_tls=server_tls,
             client_tls=client_tls,
         )
-        # The table holds the state of the connection to each peer.
         self.table = self._transport.table
         self.table.on_rejected = identity.on_rejected_by
         self._join_client = JoinClient(config, identity, self.table, self._connect)
@@ -103,7 +102,6 @@ class PeerNetwork:
             await self._transport.run(*listeners)
 
     async def _send_join_requests(self) -> None:
-        """Send join requests for as long as this node has no cluster."""
         while not self._identity.is_formed:
             self._join_client.send_join_request()
             await trio.sleep(JOIN_INTERVAL_MS / 1000)
@@ -200,7 +198,6 @@ class PeerNetwork:
     # ---- internals --------------------------------------------------------------------------------
 
     def _connect(self, entries: list[PeerEntry]) -> None:
-        """Set the nodes to which this node keeps connections."""
         self._transport.set_peers(_addresses(entries))
 
     def _connect_member(self, node: Node, entries: list[PeerEntry]) -> None:
@@ -223,10 +220,7 @@ class PeerNetwork:
         return rejection
 
     def _on_identity_changed(self) -> None:
-        """Handle a change to which cluster this node belongs to, or has agreed to form with its peers.
-
-        The change is logged, and ``wait_until_formed`` is woken.
-        """
+        """Handle a change to which cluster this node belongs to, or has agreed to form with its peers."""
         identity = self._identity
         waiting_event = (
             "waiting to be added to a cluster" if identity.is_waiting_to_join else "agreed to form the cluster"
@@ -242,11 +236,6 @@ class PeerNetwork:
         self._identity_event = trio.Event()
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Pass a message from the peer ``ident`` to ``_member``, which routes it to this node's Raft node or broker.
-
-        ``_member`` is None until this node runs as a member of a cluster. Until then, the message goes to the component
-        that asks to join one.
-        """
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
         else:
@@ -267,10 +256,6 @@ class PeerNetwork:
             node.run_now()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
-        """Log that a peer has connected or disconnected, and notify the broker.
-
-        A node that does not belong to a cluster yet has no broker. It sends a join request when a peer connects.
-        """
         self._log.info("peer connected" if is_reachable else "peer disconnected", peer=peer)
         if self._member is not None:
             self._member.broker.on_peer(peer, is_reachable)
@@ -278,7 +263,6 @@ class PeerNetwork:
             self._join_client.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
-        """Tell the Raft node that a peer's process has exited. ``_member`` is None while no Raft node is running."""
         if self._member is not None:
             self._member.on_peer_gone(peer)
 

@@ -23,15 +23,12 @@ CHECKS_PER_PERIOD = 4  # With several checks per period, one slow sync costs a k
 
 
 class SystemdNotifier:
-    """The sender of readiness and watchdog notifications to systemd."""
-
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         """Read the settings that systemd passes in environment variables. Without them, no notification is sent."""
         self._address = environ.get("NOTIFY_SOCKET", "")
         is_this_process_watched = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         watchdog_period_usec = environ.get("WATCHDOG_USEC", "") if self._address and is_this_process_watched else ""
-        # Check several times per watchdog period, so that one slow disk sync does not cause a restart. 0 disables the
-        # checks.
+        # An interval of 0 disables the checks.
         self._check_interval_s = (
             int(watchdog_period_usec) / 1_000_000 / CHECKS_PER_PERIOD if watchdog_period_usec.isdecimal() else 0.0
         )
@@ -43,8 +40,7 @@ class SystemdNotifier:
     async def run(self) -> None:
         """Tell systemd that the broker is ready, and then send watchdog keepalives until cancelled.
 
-        A keepalive is sent only if the Raft node has made progress, so that systemd notices a hung broker.
-        ``_check_interval_s`` is 0 if the watchdog is not enabled. Start this once the listeners are open.
+        Start this once the listeners are open.
         """
         if self._address:
             self._notify("READY=1")
@@ -74,12 +70,7 @@ class SystemdNotifier:
         self._node = None
 
     def _has_progressed(self) -> bool:
-        """Return whether the Raft node has made progress since the previous check, so that systemd should get a
-        keepalive.
-
-        Its loop must have run at least once, and it must not be stuck in the same disk sync. While there is no Raft
-        node, the process always counts as healthy.
-        """
+        """Return whether the Raft node has taken a turn since the previous check, and is not stuck in one sync."""
         if self._node is None:
             return True
         has_loop_run = self._iterations != self._iterations_at_last_check

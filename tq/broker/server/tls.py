@@ -160,12 +160,10 @@ class ClientTls:
 def client_context(
     config: Config, warn: Warn | None = None, *, prefer_fast_curve: bool = ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE
 ) -> ssl.SSLContext:
-    """Return the TLS context with which the broker accepts client connections. Raise ConfigError if its files are
-    unusable.
+    """Return the TLS context for client connections. Raise ConfigError if its files are unusable.
 
-    The certificate is tested with in-memory handshakes, and ``warn`` receives any reason why clients may reject it.
-    With ``prefer_fast_curve``, the key exchange is restricted to ``CURVE`` (P-256) if this machine supports it. An
-    unauthenticated client could otherwise choose a much more expensive curve.
+    ``warn`` receives any reason why clients may reject the certificate. With ``prefer_fast_curve``, the key exchange is
+    restricted to ``CURVE`` if this machine supports it.
     """
     tls = config.tls
     files = CertificateFiles.for_clients(tls)

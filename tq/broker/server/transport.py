@@ -30,11 +30,7 @@ class SocketTransport:
     """
 
     def __init__(self, sock: socket.socket, *, is_plaintext: bool = True) -> None:
-        """Wrap an accepted socket. ``negotiate`` replaces the three I/O functions if the client starts TLS.
-
-        Unless the client is known to use plaintext, ``send`` raises until ``negotiate`` has run, so that nothing is
-        sent unencrypted to a TLS client.
-        """
+        """Wrap an accepted socket. ``negotiate`` replaces the three I/O functions if the client starts TLS."""
         self.socket = sock
         self.is_secure = False
         self.send: Callable[[bytes | memoryview], int] = sock.send if is_plaintext else _reject_early_send

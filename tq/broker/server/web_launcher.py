@@ -76,18 +76,13 @@ class WebLauncher:
             listener.close()
 
     async def serve(self) -> None:
-        """Run the web UI's child process whenever it is needed, until cancelled.
-
-        The child starts when a browser connects, and exits when it is idle. With gRPC enabled, it runs permanently.
-        After a failure, the next start is delayed by ``RESTART_DELAY_S``.
-        """
+        """Run the web UI's child process whenever it is needed, until cancelled."""
         has_grpc = bool(self._config.grpc.listen)
         if not self.listeners and not has_grpc:
             return
         while True:
             if not has_grpc:
                 await self._wait_for_connection()
-            # Nothing is written to this pipe. The child sees it close when the broker exits for any reason.
             read_end, write_end = os.pipe()
             try:
                 failure = await self._run_child(read_end)
@@ -136,9 +131,6 @@ class WebLauncher:
         return [listener.fileno() for listener in self.listeners]
 
     def _build_command(self, pipe: int) -> list[str]:
-        """Return the ``tq web`` command line for the child. ``pipe`` is the descriptor that tells it when the broker
-        exits.
-        """
         config = self._config
         # The empty ``--listen`` keeps the child from opening its own socket, because it inherits the broker's
         # listeners.
@@ -175,7 +167,6 @@ class WebLauncher:
             command += ["--ca-file", config.tls.ca_file]
         if self.listeners and (pair := self._certificate_for("http.listen", config.http.address)):
             command += ["--cert-file", pair[0], "--key-file", pair[1]]
-        # Without gRPC, the child exits when it is idle. With gRPC, it must keep running.
         if not config.grpc.listen:
             return [*command, "--idle", str(IDLE_TIMEOUT_S)]
         if pair := self._certificate_for("grpc.listen", config.grpc.listen):

@@ -41,7 +41,6 @@ def render_metrics(
         only_removal = dict.fromkeys(CODES, 0) | {"removed": 1}
         return (yield from render(encoder, None, [], [], only_removal, None))  # Report only that problem.
     failures_tolerated = None if cluster is None else cluster["may_lose"]
-    # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
         return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated, limits))
@@ -138,7 +137,6 @@ class _Queue:
 
 
 def _queue_from_row(row: QueueView) -> _Queue:
-    """Convert a row of the queue summary to the form that the diagnostics expect."""
     ready, since_ms, settings = sum(row["pending"].values()), row["oldest_ready_ms"], row["settings"]
     paused = settings["paused"]
     pause = None if paused is None else _Pause(paused["by"], paused["since_ms"] / 1000, paused["reason"])

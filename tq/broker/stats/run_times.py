@@ -85,17 +85,12 @@ class RunTimes:
         self._is_queue_tracked = is_queue_tracked
         # The sampled IDs of completed tasks whose times have not been read yet.
         self._samples: dict[QueueAndType, TaskSample] = {}
-        # The histograms of each queue and task type, by time interval (`Steps`).
         self._by_type: dict[QueueAndType, Steps] = {}
         # By queue number or ``TOTAL``, and then by ``HOUR`` or ``DAY``.
         self._by_queue: dict[int, dict[int, Steps]] = {}
 
     def sample(self, runs: Sequence[EventRun]) -> None:
-        """Keep a sample of the IDs of the tasks that a log entry has completed, so that their times can be read later.
-
-        ``runs`` holds the entry's events, in batches with the same kind, queue and task type. Each queue and type has
-        its own sample. Once there are ``TYPES_MAX`` samples, all further types share one.
-        """
+        """Sample the IDs of the tasks that a log entry has completed, so that their times can be read later."""
         for kind, queue, type_, _extra, ids, _fences in runs:
             if kind == _COMPLETED:
                 sample = self._samples.get((queue, type_))
@@ -106,10 +101,6 @@ class RunTimes:
 
     def measure_samples(self, get_txn: Callable[[], ReadTxn]) -> Iterator[None]:
         """Read the times of the tasks that ``sample`` has selected from the store, and add them to the histograms.
-
-        Each sampled task stands for ``weight`` completed tasks. Types beyond the limit on tracked types share the
-        sample ``_OTHER_TYPES``, and count only towards their queues. Afterwards, the histograms of queues that no
-        longer have their own charts are deleted.
 
         The generator yields after each queue and task type, so that other work can run. Tasks that complete in the
         meantime are left for the next call. The store's transaction may be replaced during a yield, so ``get_txn``
@@ -127,12 +118,7 @@ class RunTimes:
             del self._by_queue[queue]
 
     def _add(self, task: t.Task, weight: int, *, has_type_row: bool) -> None:
-        """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times.
-
-        The task is added to the series for all queues (``TOTAL``), to its own queue's series if that queue has its own
-        charts, and to its type's series if ``has_type_row`` is set. Each series keeps one pair of histograms per time
-        interval, and drops its oldest interval when it is full.
-        """
+        """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times."""
         # Each series is a pair: its histograms by time interval, and the length and number of those intervals.
         series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
         for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
@@ -207,7 +193,6 @@ class RunTimes:
 
 
 def _combine(parts: Sequence[Measurements]) -> Measurements:
-    """Add up the measurements of several queues or time steps."""
     if len(parts) == 1:
         return parts[0]
     return Measurements(
@@ -221,8 +206,7 @@ def _combine(parts: Sequence[Measurements]) -> Measurements:
 def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> ClusterHistory:
     """Return the cluster's wait and run time percentiles over the last ``HOUR`` or ``DAY``.
 
-    Each node reports histograms per time interval (``step``), except for nodes of older versions. All nodes measure the
-    same tasks, so for each interval only the node that counted the most tasks is used.
+    Nodes of older versions report no histograms.
 
     The result's ``timings`` has a row for each interval in which tasks completed. Percentiles of intervals cannot be
     averaged, so ``timing_totals`` has separate rows for several longer periods that end now.
@@ -256,9 +240,6 @@ def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> 
 def merge_run_times(nodes: Sequence[NodeHistory], now_ms: int) -> list[RunTimesRow]:
     """Return one row of wait and run time percentiles over the last hour for each queue and task type.
 
-    Each node reports one histogram per five-minute interval (``step``). All nodes measure the same tasks, so for each
-    interval only the histogram with the most tasks is used.
-
     In a row, ``slow`` means the 95th percentile, and ``trend_ms`` lists the median run time of each interval. The wait
     times are None if only nodes of older versions, which do not measure them, have reported the type.
     """
@@ -284,10 +265,9 @@ def merge_run_times(nodes: Sequence[NodeHistory], now_ms: int) -> list[RunTimesR
 def _select_fullest(
     nodes: Sequence[NodeHistory], field: Literal["run_times", "wait_times"], recent_steps: range
 ) -> dict[tuple[str, str], dict[int, DurationHistogram]]:
-    """Choose the most complete of the nodes' histograms for each queue, task type and recent time interval (``step``).
+    """Choose the histogram with the most tasks for each queue, task type and recent time step.
 
-    All nodes measure the same tasks, so their counts must not be added. The histogram with the most tasks is used
-    instead. ``field`` selects run times or wait times.
+    All nodes measure the same tasks, so their counts must not be added.
     """
     fullest: dict[tuple[str, str], dict[int, DurationHistogram]] = {}
     for node in nodes:

@@ -171,12 +171,7 @@ class TimeSeries:
                 buffered[kind_and_queue] = buffered.get(kind_and_queue, 0) + count
 
     def advance_to(self, time_ms: int) -> None:
-        """Move the hourly and the daily time series forward to ``time_ms``, a time on the Raft log's clock.
-
-        The events of all earlier log entries must already be recorded. Nothing happens while the time is still in the
-        current ten-second step. Otherwise, each finished step stores the current number of pending tasks and the age of
-        the oldest ready task (the gauges).
-        """
+        """Advance both resolutions to a log time. The events of all earlier entries must already be recorded."""
         if time_ms < self._until_ms:
             return
         self._flush()
@@ -191,10 +186,7 @@ class TimeSeries:
         self._until_ms = self._since_ms + step_ms
 
     def _flush(self) -> None:
-        """Move the buffered event counts into the ring buffers of the total and of each queue, at both resolutions.
-
-        A new queue gets its own ring buffers while fewer than ``QUEUES_MAX`` queues are tracked.
-        """
+        """Move the buffered event counts into the ring buffers."""
         for (kind, queue), count in self._buffered.items():
             # One of the ring buffers is that of the total. A new queue has missed no events, so it is tracked from time
             # 0.
@@ -208,7 +200,6 @@ class TimeSeries:
         self._buffered.clear()
 
     def _gauges(self) -> array[int]:
-        """Return the current number of pending tasks and the age of the oldest ready task, as 32-bit values."""
         return array("I", (self._pending_count(), min(self.oldest_ms, GAUGE_MAX)))
 
     def is_tracked(self, queue: int) -> bool:
@@ -262,8 +253,7 @@ class TimeSeries:
         current_step = resolution.current_step
         if current_step is None:
             return {}
-        # The counts are kept per ten-second time step, in a ring buffer for each queue. The current step is unfinished,
-        # so add up the steps before it. A step's slot has one value for each series.
+        # The current step is unfinished, so add up the steps before it.
         offsets = [resolution.slot_offset(step) for step in range(current_step - LAST_MINUTE_STEPS, current_step)]
         reported_series = [SERIES.index(name) for name in ("submitted", "completed", "failed")]
         return {
@@ -273,14 +263,11 @@ class TimeSeries:
         }
 
     def _replace_least_active(self, step: int) -> None:
-        """Give the busiest queue without its own time series the place of the quietest queue that has one, if it is
-        busier.
+        """Track the busiest untracked queue instead of the quietest tracked one, if it is busier.
 
-        Only ``QUEUES_MAX`` queues have their own series. This runs once per minute, and ``step`` is the current minute.
-        It first halves the activity counts, so that recent events weigh more.
+        ``step`` is the current minute. The activity counts are halved first, so that recent events weigh more.
         """
         self._activity = {queue: count // 2 for queue, count in self._activity.items() if count > 1}
-        # Each queue with its own series has a ring buffer. ``TOTAL`` is the key of the buffer for all queues together.
         tracked = self._resolutions[DAY].rings.keys() - {TOTAL}
         untracked = self._activity.keys() - tracked
         if not untracked:
@@ -343,10 +330,7 @@ def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:
 
 
 def _merge_highest(row: list[int | None], counts: Sequence[int], offset: int) -> None:
-    """Merge one node's ``counts`` into ``row``, starting at ``offset``, by keeping the higher value at each position.
-
-    All nodes count the same events, so a lower count means that its node missed some.
-    """
+    """Merge one node's ``counts`` into ``row`` from ``offset`` on, keeping the higher value at each position."""
     for position, count in enumerate(counts, offset):
         if 0 <= position < len(row):
             row[position] = max(row[position] or 0, count)
