@@ -50,7 +50,6 @@ class CommitQueue:
         self.commit_index = min(journal.commit_index, journal.durable_index)
         self.delivered_index = applied_index  # The last entry that the state machine has received.
         self._journal = journal
-        # The snapshot that this node is receiving from the leader, if any.
         self._incoming = incoming
         self._check_healthy = check  # Raises if the node has failed.
 

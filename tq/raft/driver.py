@@ -74,9 +74,7 @@ class Wakeup:
     def set_timeout(self, timeout_s: float) -> None:
         """Make the current wait time out ``timeout_s`` from now.
 
-        A background task implements the timeout by sleeping until the deadline of ``_alarm_scope``. To avoid changing
-        that deadline on every call, it is left alone if it falls in the second half of the timeout. The background task
-        then wakes early, and sleeps again for the remaining time. The deadline is also left alone if it is slightly
+        The alarm is left alone if it falls in the second half of the timeout. It is also left alone if it is slightly
         late, because timeouts are rounded up to whole milliseconds.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
@@ -84,7 +82,6 @@ class Wakeup:
             self._alarm_scope.deadline = deadline_s
 
     def close(self) -> None:
-        """End the background task that implements the timeouts."""
         self._is_open = False
         self._alarm_scope.cancel()
 
@@ -99,16 +96,13 @@ class Wakeup:
             trio.lowlevel.reschedule(task)
 
     def _abort_wait(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        """Forget the waiting task when trio cancels its wait, and let the cancellation proceed."""
         self._waiter = None
         return trio.lowlevel.Abort.SUCCEEDED
 
     async def _run_alarm(self) -> None:
         """Wake the waiting task whenever its deadline passes, until this object is closed.
 
-        One background task serves as the timer for all waits. It sleeps inside the cancel scope ``_alarm_scope``, which
-        ends the sleep when it expires. The deadline may have been postponed since the scope was set, so the time is
-        checked again before the waiting task is woken.
+        The deadline may have been postponed since the alarm was set, so the time is checked again.
         """
         while self._is_open:
             with self._alarm_scope:
@@ -147,12 +141,7 @@ class PassRunner:
         self._reported_leader_term = 0
 
     def run_once(self) -> bool:
-        """Run one iteration of the node's main loop, and return whether it made progress.
-
-        The caller may first propose entries. The node then does its pending work, and the callbacks receive the
-        committed entries, the leadership changes and the results of linearizable reads, in that order. Exceptions from
-        the node and the callbacks propagate.
-        """
+        """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate."""
         node = self._node
         last_index = node.last_index
         self._before_turn()
@@ -171,8 +160,7 @@ class PassRunner:
         # contains all earlier committed entries.
         is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
         for role_change in node.take_role_changes() if not is_installing else ():
-            # Report a loss of leadership before any new gain. `_reported_leader_term` is the term in which the callback
-            # was last told that this node is the leader, or 0 after a loss.
+            # Report a loss of leadership before any new gain.
             is_leader = node.is_leader and role_change.term == node.term
             if self._reported_leader_term and (not is_leader or role_change.term != self._reported_leader_term):
                 self._reported_leader_term = 0
@@ -194,10 +182,7 @@ async def run(
     on_role: Callable[[bool], None],
     on_reads: Callable[[list[ReadResult]], None],
 ) -> None:
-    """Run the main loop of the Raft ``node`` until cancelled, sleeping whenever the node has nothing to do.
-
-    ``before_turn`` is called before each iteration and may propose entries. ``on_committed`` receives committed
-    entries, ``on_role`` whether this node is now the leader, and ``on_reads`` the results of linearizable reads.
+    """Drive ``node`` until cancelled. ``PassRunner`` describes the callbacks.
 
     Any exception from the node or a callback ends this function, and the process must then stop.
     """
@@ -206,11 +191,7 @@ async def run(
     has_failed = False
 
     def run_now() -> None:
-        """Run one iteration of the node's loop in the calling task, so that a peer's message is handled without a task
-        switch.
-
-        If the iteration raises, the driver's own loop is stopped too, in case the caller suppresses the exception.
-        """
+        """Run a pass in the calling task. If it raises, stop the driver too, in case the caller suppresses that."""
         nonlocal has_failed
         is_done = False
         try:

@@ -65,8 +65,6 @@ class ElectionState:
         self._prevotes: set[str] | None = None  # The nodes that granted a prevote, or None outside a PreVote round.
         self._votes: set[str] | None = None  # The nodes that voted for this one, or None outside an election.
         self._has_leader_exited = False
-        # When the leader's process exits, the voters campaign one after another instead of using random timeouts. This
-        # *fast failover* lasts until the time stored here.
         self._fast_failover_end_s = float("-inf")
         self._fast_failover_interval_s = 0.0  # The time between two campaigns of this node during a fast failover.
         self._timeout_s = 0.0  # The current random election timeout.
@@ -83,11 +81,7 @@ class ElectionState:
         self.restart_timer(now_s)
 
     def restart_timer(self, now_s: float) -> None:
-        """Restart the election timer with a new random timeout.
-
-        This also ends any fast failover, in which the voters campaign at fixed times after the leader's process has
-        exited.
-        """
+        """Restart the election timer with a new random timeout, which also ends any fast failover."""
         if self._quorum == 1:
             return  # a single voter elects itself without a timer
         min_ms, max_ms = self._election_ms
@@ -125,10 +119,7 @@ class ElectionState:
         self._leader_contact_s = float("-inf")
 
     def on_leader_exit(self, slot: int, slot_count: int, now_s: float) -> None:
-        """Make the election timer expire early, because the leader's process has exited.
-
-        To avoid a split vote, the ``slot_count`` remaining voters campaign in consecutive time slots, and ``slot`` is
-        this node's position among them. The slots repeat until the minimum election timeout has passed.
+        """Start a fast failover, in which this node has position ``slot`` among ``slot_count`` remaining voters.
 
         Further calls have no effect until a leader makes contact.
         """
@@ -151,9 +142,7 @@ class ElectionState:
     def start_prevote(self, own_id: str, now_s: float) -> int:
         """Start a PreVote round with this node's own prevote, and return the number of the round.
 
-        The election timer is set for the next attempt, in case this round fails. Normally, the timer gets a new random
-        timeout. For a short time after the leader's process has exited, the voters instead campaign in fixed time slots
-        to avoid a split vote. During that time, the timer is set to this node's next slot.
+        The election timer is set for the next attempt, in case this round fails.
         """
         if now_s < self._fast_failover_end_s:
             self.deadline_s = now_s + self._fast_failover_interval_s
@@ -175,11 +164,7 @@ class ElectionState:
         return True
 
     def on_prevote_granted(self, now_s: float) -> None:
-        """Postpone this node's own campaign, because the node that received its prevote may be starting an election.
-
-        This applies only during a fast failover: shortly after the leader's process has exited, each voter campaigns at
-        a fixed interval instead of after a random timeout. This node then waits one whole interval.
-        """
+        """Skip this node's slot in a fast failover, because the other node may be starting an election."""
         if now_s < self._fast_failover_end_s:
             self.deadline_s = max(self.deadline_s, now_s + self._fast_failover_interval_s)
 
@@ -233,12 +218,7 @@ class UnsyncedVotes:
         self._held = messages
 
     def release(self, term: int) -> list[VoteMessage]:
-        """Remove and return the held (peer, message) pairs that may now be sent.
-
-        A vote or a vote request must not be sent until this node has synced its vote to disk. A Vote message needs the
-        stored vote to be for the recipient. A vote request needs the stored vote to be for this node. Messages from any
-        term other than ``term`` are obsolete and are dropped.
-        """
+        """Remove and return the messages of ``term`` whose vote is synced, and drop those of other terms."""
         if not self._held:
             return []
         current = [(peer, message) for peer, message in self._held if message.term == term]

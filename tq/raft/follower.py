@@ -41,7 +41,6 @@ class Follower:
         """Reset the state for a new leader."""
         self.match_index = commit_index  # This log is known to equal the leader's up to this index.
         self.leader_commit = commit_index  # The highest commit index that the leader has sent.
-        # The first commit index that the leader sent. This node must reach it to count as caught up.
         self.first_leader_commit: int | None = None
         self.deferred_append: Append | None = None  # A conflicting append that waits for a disk sync to end.
         self._last_response_s = float("-inf")
@@ -53,9 +52,8 @@ class Follower:
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
         """Record a message from the leader of ``term``, and reset the replication state if the term is new.
 
-        This node counts as caught up once it reaches ``first_leader_commit``, the first commit index that the leader
-        sent. If the leader had been silent for a while (``is_after_silence``), that target is outdated. It is then
-        cleared, and the next append sets it again.
+        After a silence, ``first_leader_commit`` is outdated as a target for catching up, so the next append sets it
+        again.
 
         Raises:
             InternalError: the term already has a different leader.
@@ -94,11 +92,6 @@ class Follower:
 
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Validate an append of the current term, and write its new entries to the journal.
-
-        The response is a rejection if the log lacks the preceding entry. Conflicting entries are truncated, but if a
-        disk sync is in progress, the message is deferred until it ends. An acknowledgement is sent immediately only if
-        it has news for the leader (newly synced entries, or a new heartbeat round for linearizable reads) or a
-        keepalive is due.
 
         Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
         sync.
@@ -163,30 +156,21 @@ class Follower:
         return None
 
     def _build_ack(self, wall_ms: int, now_s: float) -> Ack:
-        """Return an acknowledgement of the synced entries, and record that it was sent.
-
-        The acknowledgement echoes the number of the leader's latest append and its latest heartbeat round. If some
-        accepted entries are not synced yet, another acknowledgement must follow.
-        """
+        """Return an acknowledgement of the synced entries, and record that it was sent."""
         self._last_response_s = now_s
         self._acked_index = self._durable_match_index()
         self._has_unacked_append = self._acked_index < self.match_index
         return Ack(self.term, self._append_sequence, self._read_round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
-        """Return the highest log index that this node may acknowledge to the leader.
-
-        An acknowledged entry must match the leader's log and be synced to disk. The leader's term must be synced too,
-        so the result is 0 until it is.
-        """
+        """Return the highest index that may be acknowledged, which is 0 until the leader's term is synced."""
         journal = self._journal
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
 
     def _has_prev_entry(self, message: Append) -> bool:
         """Run Raft's consistency check: return whether the log has the entry that precedes the message's entries.
 
-        An entry that was removed by compaction is committed, so it counts as present. A term mismatch at or below
-        ``match_index`` raises InternalError, because that part of the log is already known to match the leader's.
+        An entry that was removed by compaction is committed, so it counts as present.
         """
         journal, prev_index = self._journal, message.prev_index
         if prev_index > journal.last_index:
@@ -198,9 +182,6 @@ class Follower:
         return False
 
     def _build_conflict_error(self, index: int, term: int) -> InternalError:
-        """Return the fatal error for a leader whose entry ``index`` differs from one that was already committed or
-        matched.
-        """
         return InternalError(
             f"this node is stopping because its log contradicts the leader's: entry {index} has term "
             f"{self._journal.term_at(index)} here and term {term} on {self.leader_id}, the leader of term "
@@ -211,9 +192,7 @@ class Follower:
     def _find_first_new_index(self, message: Append) -> int:
         """Return the index of the message's first entry that is missing from the log or conflicts with it.
 
-        If there is none, return the index after the message's last entry. Entries before ``base_index`` were committed
-        and then compacted, so they count as present. The log is already known to match the leader's up to
-        ``match_index``, so a conflict there violates Raft's guarantees and raises InternalError.
+        If there is none, return the index after the message's last entry. Compacted entries count as present.
         """
         journal = self._journal
         for index, (term, _payload) in enumerate(message.entries, message.prev_index + 1):

@@ -70,8 +70,6 @@ class Leader:
         part_bytes: int,
         ready_ms: int,
     ) -> None:
-        # The term in which this node is the leader, and the latest heartbeat round for linearizable reads. Both are 0
-        # while it is not replicating.
         self.term = self.read_round = 0
         self.progress: dict[str, PeerProgress] = {}
         self.snapshot_source: SnapshotSource | None = None
@@ -98,9 +96,6 @@ class Leader:
         self.set_time(now_s, wall_ms)
 
     def _new_non_voter(self, now_s: float) -> PeerProgress:
-        """Return the initial replication state of a non-voter, which is only ever sent entries that the leader has
-        synced.
-        """
         return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
     def end_term(self) -> None:
@@ -122,12 +117,7 @@ class Leader:
     # ---- sending -----------------------------------------------------------------------------------
 
     def send_entries(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
-        """Send the ``count`` entries after ``prev_index``, and return whether more may be sent to ``peer`` now.
-
-        The Raft library (PySyncObj) calls this with a ``count`` of 0 for its own heartbeats. Those are dropped, because
-        ``send_heartbeats`` replaces them. A peer that has been sent the whole log is no longer catching up after a
-        snapshot, so ``catch_up_progress_s`` is then cleared.
-        """
+        """Send the ``count`` entries after ``prev_index``, and return whether more may be sent to ``peer`` now."""
         if count == 0:
             return True  # ignore PySyncObj's heartbeats; send_heartbeats replaces them
         journal, progress = self._journal, self.progress[peer]
@@ -175,10 +165,6 @@ class Leader:
 
     @property
     def has_unsent_entries(self) -> bool:
-        """Whether the log has entries that can be sent to a voter now.
-
-        Paused voters do not count.
-        """
         last_index = self._journal.last_index
         for progress in self.progress.values():
             if progress.next_index <= last_index and not progress.is_paused and progress.is_voter:
@@ -199,11 +185,7 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send an empty append to each peer that needs one.
-
-        A peer needs one after a heartbeat interval without messages, shortly after the commit index has advanced, and
-        when a linearizable read is waiting for the peers to confirm this node's leadership (a new ``read_round``).
-        """
+        """Send an empty append to each peer that needs one."""
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -220,10 +202,6 @@ class Leader:
     def _send_append(
         self, peer: str, progress: PeerProgress, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
     ) -> None:
-        """Send an AppendEntries message, and record that the peer was sent the current commit index and read round.
-
-        A read round is a number that the peer echoes to confirm this node's leadership for linearizable reads.
-        """
         progress.sequence += 1
         progress.last_sent_s = self._now_s
         progress.commit_sent = self._syncobj.commit_index
@@ -302,11 +280,7 @@ class Leader:
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Process an acknowledgement, and return whether there are now entries to commit or send.
-
-        The peer's match index advances. If flow control had paused the peer, sending resumes once its unacknowledged
-        data is below half of the limits.
-        """
+        """Process an acknowledgement, and return whether there are now entries to commit or send."""
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
@@ -340,12 +314,9 @@ class Leader:
         return peer.is_voter and len(others) == 1 and others[0].match_index >= peer.match_index
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
-        """Handle a peer's rejection of an append, by resuming replication after the last entry that the peer has
-        matched.
+        """Resume replication after the last entry that the peer has matched, or send ``Lost`` to make it stop.
 
-        Stale rejections are ignored. If the peer has lost entries that it had acknowledged, it is sent a ``Lost``
-        message instead, which makes it stop. Any rejection shows that the peer is reachable, so it counts toward the
-        leader's quorum check.
+        Any rejection shows that the peer is reachable, so it counts toward the leader's quorum check.
         """
         progress = self._record_response(peer, reject, now_s)
         if progress.is_voter:
@@ -368,7 +339,6 @@ class Leader:
             self._resume(peer, progress)
 
     def _report_next_index(self, peer: str, progress: PeerProgress, now_s: float) -> None:
-        """Set the next index that the PySyncObj library sends to a voter. The library does not track non-voters."""
         if progress.is_voter:
             self._syncobj.feed_next_index(peer, progress.next_index, now_s)
 
@@ -379,10 +349,7 @@ class Leader:
                 self._pause(peer, progress)
 
     def on_synced(self) -> bool:
-        """Resume the work that was waiting for the leader's own log to be synced to disk.
-
-        The Raft library (PySyncObj) assumes that the leader has stored all of its own entries. A peer's acknowledgement
-        of entries that the leader had not synced was therefore withheld from the library, and is passed on now.
+        """Pass on the acknowledgements that were withheld from PySyncObj until the leader's own sync.
 
         Return whether entries may now be ready to commit, or to send to non-voters.
         """
@@ -397,11 +364,6 @@ class Leader:
         return bool(waiting_peers)
 
     def _record_response(self, peer: str, response: Ack | Reject, now_s: float) -> PeerProgress:
-        """Record that a peer has responded, and return its replication state.
-
-        The response echoes a round number that confirms this node's leadership for linearizable reads. A peer that was
-        silent for too long stops counting as caught up.
-        """
         progress = self.progress[peer]
         if now_s > progress.last_response_s + CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
@@ -410,11 +372,7 @@ class Leader:
         return progress
 
     def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
-        """Tell the Raft library (PySyncObj) how much of the log a voter has stored, so that it can commit entries.
-
-        The library assumes that the leader has stored all of its own entries. The reported index is therefore capped at
-        the last entry that the leader has synced. The library does not track non-voters, so nothing is reported for
-        them.
+        """Tell PySyncObj how much of the log a voter has stored, up to the leader's own durable index.
 
         Return whether there are now entries to commit or, for a non-voter, entries to send.
         """
@@ -435,21 +393,12 @@ class Leader:
         return durable_index > syncobj.commit_index
 
     def _pause(self, peer: str, progress: PeerProgress) -> None:
-        """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue.
-
-        The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
-        The library does not track non-voters.
-        """
+        """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue."""
         progress.is_paused, progress.hold_until_s = True, math.inf
         if progress.is_voter:
             self._syncobj.pause(peer)
 
     def _resume(self, peer: str, progress: PeerProgress) -> None:
-        """Allow log entries to be sent to a paused peer again.
-
-        The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
-        The library does not track non-voters.
-        """
         progress.is_paused, progress.hold_until_s = False, math.inf
         if progress.is_voter:
             self._syncobj.resume(peer)
@@ -457,7 +406,6 @@ class Leader:
     # ---- snapshots ---------------------------------------------------------------------------------
 
     def _needs_snapshot(self, progress: PeerProgress) -> bool:
-        """Return whether the next entry that the peer needs has been compacted out of the log."""
         return progress.next_index <= self._journal.base_index
 
     @property
@@ -475,7 +423,6 @@ class Leader:
         return source is not None and source.id.index >= self._journal.base_index
 
     def _is_awaiting_snapshot(self, progress: PeerProgress) -> bool:
-        """Return whether the peer needs a snapshot and has responded recently enough to be sent one."""
         return self._needs_snapshot(progress) and self._is_active(progress)
 
     def _is_active(self, progress: PeerProgress) -> bool:
@@ -611,8 +558,7 @@ class Leader:
     def missing_bytes(self) -> dict[str, int | None]:
         """Return how many bytes of snapshot and log each lagging peer still needs, by peer.
 
-        A peer is lagging if it needs a snapshot, or if it is not keeping up with the log (``caught_up_s`` is then
-        None). The value is None if the peer's snapshot transfer has not started, so that its size is unknown.
+        The value is None if the peer's snapshot transfer has not started, so that its size is unknown.
 
         Peers that have stopped responding are omitted. The timeout for that is generous, because a slow link can delay
         the responses of a peer that is still receiving data.
@@ -625,9 +571,6 @@ class Leader:
         }
 
     def _missing_bytes(self, progress: PeerProgress) -> int | None:
-        """Return how many bytes of snapshot and log the peer still needs, or None if its snapshot transfer has not
-        started.
-        """
         if not self._needs_snapshot(progress):
             return self._journal.bytes_after(progress.match_index)
         if progress.snapshot_sender is None:
@@ -641,8 +584,7 @@ class Leader:
     def confirmed_round(self) -> int:
         """Return the latest heartbeat round that a majority of the voters, including this node, has responded to.
 
-        Each linearizable read starts a numbered round, and may be served once that round is confirmed. ``rounds`` omits
-        the leader, so only ``quorum - 1`` of its items are needed. A single voter confirms every round itself.
+        ``rounds`` omits the leader, so only ``quorum - 1`` of its items are needed.
         """
         rounds = sorted(
             (progress.acked_round for progress in self.progress.values() if progress.is_voter), reverse=True

@@ -12,19 +12,7 @@ CAUGHT_UP_LAG_S = 1.0
 
 
 class PeerProgress:
-    """The leader's replication state for one peer.
-
-    Attributes:
-        next_index: the index after the last entry sent.
-        match_index: the last index that the peer has acknowledged.
-        reported_index: the match index that was last reported to PySyncObj.
-        sequence: the sequence number of the last append sent.
-        match_sequence: the value of ``sequence`` when ``match_index`` last increased.
-        reset_sequence: the value of ``sequence`` when a rejection last reset ``next_index``.
-        acked_round, sent_round: the latest read round that the peer confirmed, and that was sent to it.
-        target_index, target_set_s: a recent end of the log that the peer must reach to count as caught up, and when it
-            was set.
-    """
+    """The leader's replication state for one peer."""
 
     __slots__ = (
         "acked_round",
@@ -105,7 +93,6 @@ class PeerProgress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def clear_inflight(self) -> None:
-        """Forget the unacknowledged appends, so that they no longer count against the flow control limits."""
         self.inflight.clear()
         self.inflight_bytes = 0
 

@@ -136,8 +136,7 @@ class SyncObjAdapter:
     def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
         """Replace the ``SyncObj`` instance with a new one that starts as a follower on the current log.
 
-        The library's own timers, compaction and snapshots are disabled, because tq provides them. Its journal factory
-        and clock are patched while the constructor runs, which is the only way to supply tq's own.
+        The library's own timers, compaction and snapshots are disabled, because tq provides them.
         """
         if self._syncobj is not None:
             self.close()
@@ -190,15 +189,10 @@ class SyncObjAdapter:
         self.commit_index: int = self._syncobj.raftCommitIndex
 
     def _on_state(self, _old: int, new: int) -> None:
-        """Record the new role when PySyncObj reports a change of its numeric Raft state."""
         self.role = _ROLES[new]
 
     def _send_append(self, peer: str, message: dict[str, Any]) -> bool:
-        """Handle an AppendEntries message that PySyncObj wants to send to ``peer``, by calling the ``on_append``
-        callback.
-
-        The callback sends tq's own message with the same entries. Return whether the peer can take more entries now.
-        """
+        """Pass PySyncObj's AppendEntries message to ``on_append``, and return whether the peer can take more."""
         assert self._on_append is not None
         # PySyncObj is in the middle of a step, so the cached values may be outdated. The message has the current ones.
         self.term, self.commit_index = message["term"], message["commit_index"]
@@ -264,7 +258,6 @@ class SyncObjAdapter:
     def _feed(self, member: SyncObjNode | None, message: dict[str, Any], now_s: float) -> None:
         """Deliver a message to PySyncObj as if it had arrived from ``member`` at ``now_s``."""
         self._library_time_s = now_s + _CLOCK_OFFSET_S
-        # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:
@@ -295,7 +288,6 @@ class SyncObjAdapter:
             self._syncobj.removeNodeFromCluster(self._get_node(remove))
 
     def _get_node(self, peer: str) -> SyncObjNode:
-        """Return the object that represents ``peer`` in PySyncObj, creating it on first use."""
         member = self._nodes.get(peer)
         if member is None:
             member = self._nodes[peer] = SyncObjNode(peer)
@@ -309,10 +301,7 @@ class SyncObjAdapter:
     # ---- messages from peers, translated for PySyncObj ---------------------------------------------
 
     def feed_vote_request(self, peer: str, term: int, last_index: int, last_term: int, now_s: float) -> None:
-        """Pass a candidate's RequestVote message to PySyncObj.
-
-        If PySyncObj grants the vote, it adds a response to ``outbox``, the list of messages that it wants to send.
-        """
+        """Deliver a vote request. If PySyncObj grants it, the response appears in ``outbox``."""
         request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         self._feed(self._get_node(peer), request, now_s)
 
@@ -476,12 +465,7 @@ class SyncObjLog:
         return _get_entry(journal, index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry to tq's journal. PySyncObj calls this for each proposal.
-
-        For a change of voters, PySyncObj passes a pickled entry in its own format. The journal receives tq's member
-        list instead, which ``change_voters`` has queued in ``_pending_membership``. Every stored entry must have the
-        type byte NO_OP, because PySyncObj would later unpickle any other entry.
-        """
+        """Append a proposal to the journal, replacing a pickled membership entry with tq's member list."""
         if command[:1] == _MEMBERSHIP and self._pending_membership:
             command = self._pending_membership.pop(0)
         if command[:1] != NO_OP:
@@ -569,7 +553,6 @@ class StoredEntry:
         return 3
 
     def __getitem__(self, item: int) -> Any:
-        """Return the payload stand-in (item 0), the index (item 1) or the term (item 2)."""
         if item == 1:
             return self._index
         if item == 2:
@@ -613,12 +596,7 @@ class EntrySlice(Sequence[SyncObjEntry]):
 
 
 def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
-    """Return log entry ``index`` in the (payload, index, term) form that PySyncObj expects.
-
-    ``journal.base_index`` is the entry just before the first stored one. Only its index and term are known, so its
-    payload is a no-op. An entry that is not cached in memory is returned as a lazy object, which avoids reading its
-    payload from disk.
-    """
+    """Return log entry ``index`` in the form that PySyncObj expects, without reading the disk."""
     if index == journal.base_index:
         return NO_OP, index, journal.base_term
     return journal.get_cached(index) or StoredEntry(journal, index)

@@ -51,7 +51,6 @@ class ReadIndexQueue:
 
     def fail_all(self) -> None:
         """Fail all waiting reads, because this node is no longer the leader."""
-        # A ticket is the number that identifies a read. A result with the index None means that the read failed.
         self._results += [ReadResult(ticket, None) for ticket, _, _ in self._waiting]
         self._waiting.clear()
 

@@ -32,24 +32,22 @@ class SnapshotSender:
         self.last_progress_s = now_s
         self.restarts = 0
         self._acked_bytes: int | None = None  # How many bytes the peer has, or None before its first response.
-        # The offset of the next part to send.
         self._next_offset = 0
         # How many parts may be in flight.
         self._window_parts = limits.SNAPSHOT_PARTS_MAX
-        # Whether an empty part that asks for the peer's offset (a probe) is still unanswered.
+        # Whether a probe is still unanswered.
         self._is_probing = False
         self._last_sent_s = float("-inf")
 
     @property
     def missing_bytes(self) -> int:
         """The number of bytes that the peer has not acknowledged."""
-        # ``source.id`` describes the snapshot, including its total size.
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
         """Process the peer's report that it has ``offset`` bytes of the snapshot, and decide what to send next.
 
-        ``_window_parts`` is the number of parts that may be in flight. There are four cases:
+        There are four cases:
 
         - The offset has grown. Sending continues with a full window.
         - This is the first report, or the offset has shrunk. Sending moves to that offset.
@@ -78,10 +76,8 @@ class SnapshotSender:
     def next_part(self, term: int, wall_ms: int, now_s: float, resend_s: float, part_bytes: int) -> SnapshotPart | None:
         """Return the next snapshot part to send, or None if nothing is due. Call this until it returns None.
 
-        Data is sent while the limit on unacknowledged parts allows it. After ``resend_s`` without sending, the result
-        is a probe: an empty part that asks the peer how many bytes it has.
+        After ``resend_s`` without sending, the result is a probe.
         """
-        # This describes the snapshot: its last index and term, its size and its digest.
         snapshot = self.source.id
         acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""
         if acked_bytes is not None and offset < min(snapshot.size, acked_bytes + self._window_parts * part_bytes):

@@ -87,7 +87,6 @@ def describe_cluster_mismatch(node_id: str, peer: str) -> str:
 
 
 def describe_foreign_data(node_id: str) -> str:
-    """Return the error message for a node whose data directory belongs to a different cluster."""
     return (
         f"{node_id} {legacy_text.OTHER_DATA}. Do not delete its data directory: "
         "it may hold the only copy of that cluster's tasks. "
@@ -96,9 +95,6 @@ def describe_foreign_data(node_id: str) -> str:
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
-    """Return the error message for a node that rejects tasks because its configured ``peers`` are in another
-    cluster.
-    """
     return (
         f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: "
         f"{', '.join(peers)}. Each cluster may hold the only copy of its tasks, so delete no data directory. "
@@ -125,7 +121,6 @@ def describe_bootstrap_disabled(node_id: str) -> str:
 
 
 def _describe_recovery(node_id: str) -> str:
-    """Return the advice for a node that unexpectedly has an empty data directory."""
     return (
         f"If the disk of {node_id} is not mounted, mount it and restart the broker. Otherwise, run `tq cluster add "
         f"{node_id}` if the cluster has a leader, or `tq restore` if it has permanently lost its quorum"
