@@ -1,1 +1,4 @@
-"""The Raft log and the other persistent Raft state on disk."""
+"""The Raft log and the other persistent Raft state on disk.
+
+Start with ``journal.py``. ``records.py`` has the byte format, and ``recovery.py`` opens the log at startup.
+"""

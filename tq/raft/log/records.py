@@ -79,23 +79,15 @@ class SegmentHeader:
 
     @property
     def mark(self) -> bytes:
-        """The bytes that start every record of this segment.
-
-        They come from the segment's random ``salt``, so that recovery can search for records without being misled by a
-        payload.
-        """
+        """The bytes that start every record of this segment."""
         return self.salt[:MARK_BYTES]
 
     @property
     def seed(self) -> int:
-        """The initial checksum value for the records of this segment.
-
-        It comes from the segment's random ``salt``, so that bytes inside a payload cannot pass for a valid record.
-        """
+        """The initial checksum value for the records of this segment."""
         return crc32c(self.salt)
 
     def encode(self) -> bytes:
-        """Return the header's bytes: the magic number and the fields, their checksum, and four zero bytes."""
         checked = struct.pack("<8sQQ8s", MAGIC, self.base_index, self.base_term, self.salt)
         return checked + struct.pack("<II", crc32c(checked), 0)
 
@@ -115,12 +107,7 @@ class SegmentHeader:
 def encode_records(
     header: SegmentHeader, entries: Iterable[RawEntry], durable_index: int, commit_index: int
 ) -> list[bytes]:
-    """Return the byte strings to write for ``entries``: a record header and a payload for each.
-
-    A record header starts with the segment's marker bytes and a checksum. It also stores how far the log was synced and
-    committed at the time of writing. Recovery uses the synced index to distinguish corruption from an interrupted
-    write.
-    """
+    """Return the byte strings to write for ``entries``: a record header and a payload for each."""
     seed, mark = header.seed, header.mark
     parts: list[bytes] = []
     for payload, index, term in entries:
@@ -146,8 +133,6 @@ def decode_record(header: SegmentHeader, data: memoryview) -> Record | None:
     if len(data) < RECORD_HEADER_BYTES:
         return None
     mark, checksum, length, index, term, durable_index, commit_index = _RECORD.unpack_from(data)
-    # Every record starts with its segment's marker bytes. The marker and the checksum's initial value (`seed`) differ
-    # for each segment, so bytes inside a payload cannot pass for a record.
     if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_HEADER_BYTES + length:
         return None
     if checksum != crc32c(data[CHECKSUM_FIELD.stop : RECORD_HEADER_BYTES + length], header.seed):
@@ -181,16 +166,12 @@ class SegmentScan:
 
     @property
     def last_index(self) -> int:
-        """The index of the last valid entry.
-
-        ``base_index`` is the index of the entry before the segment, and ``offsets`` has one item per valid entry.
-        """
+        """The index of the last valid entry."""
         return self.header.base_index + len(self.offsets)
 
     @property
     def last_term(self) -> int:
         """The term of the segment's last entry or, if it is empty, of the entry before the segment (the base entry)."""
-        # `terms` lists (first index, term) for each change of term.
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
@@ -237,7 +218,6 @@ def scan_segment(file: File) -> SegmentScan:
             term = record.term
             scan.terms.append((index, term))
         if (
-            # The first two bytes of the payload show whether the entry changes the cluster's membership.
             record.length > 1
             and window[offset + RECORD_HEADER_BYTES : offset + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX
         ):

@@ -40,7 +40,6 @@ class Segment:
 
     def span(self, index: int) -> tuple[int, int]:
         """Return the file offsets at which the record of the log entry ``index`` starts and ends."""
-        # The segment's first entry is ``base_index + 1``.
         position = index - self.header.base_index - 1
         end = self.offsets[position + 1] if position + 1 < len(self.offsets) else self.end
         return self.offsets[position], end
@@ -118,10 +117,8 @@ def create_segment(disk: Disk, path: str, header: bytes) -> File:
 
 def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> Segment:
     """Durably create an empty segment file for the entries that follow entry ``base_index`` of term ``base_term``."""
-    # Record checksums depend on the random salt, so that recovery cannot mistake a user's data for a record.
     header = SegmentHeader(base_index, base_term, random.bytes(SALT_BYTES))
     path = segment_path(base_index)
-    # There are no records yet, so the array of record offsets is empty and the data ends after the header.
     return Segment(path, create_segment(disk, path, header.encode()), header, array("I"), HEADER_BYTES)
 
 
@@ -142,10 +139,9 @@ def resync_segment(segment: Segment, durable_index: int) -> None:
     zeros and never as a part of the old tail.
     """
     file = segment.file
-    # ``segment.end`` is the offset after the last valid record.
     if file.size() > segment.end:
         file.truncate(segment.end)
-    # Start at the first record that is not known to be durable. ``span`` returns a record's start and end offsets.
+    # Start at the first record that is not known to be durable.
     offset = segment.end if durable_index >= segment.last_index else segment.span(durable_index + 1)[0]
     while offset < segment.end:
         chunk = file.read(offset, min(limits.MIB, segment.end - offset))

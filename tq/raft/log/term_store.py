@@ -48,7 +48,6 @@ class TermVote:
     vote: str | None
 
     def encode(self) -> bytes:
-        """Return the contents of a term file: magic bytes, a checksum, the sequence number, the term and the vote."""
         vote = (self.vote or "").encode()
         body = struct.pack("<QQH", self.sequence, self.term, len(vote)) + vote
         return _MAGIC + crc32c(body).to_bytes(4, "little") + body
@@ -90,12 +89,7 @@ class TermStore:
 
     @classmethod
     def open(cls, disk: Disk, directory: str) -> TermStore | None:
-        """Load the Raft term and vote, which are stored in two redundant files. Return None if neither file is valid.
-
-        The valid copy with the higher sequence number is used, and is written back to both files. The rewrite is needed
-        because, after a failed sync, the page cache can show data that is not on the disk. A file that was read as
-        valid is overwritten last, so that a crash always leaves one valid copy.
-        """
+        """Load the newer valid copy and rewrite both files. Return None if neither file is valid."""
         files: list[File] = []
         created_file = False
         for name in FILE_NAMES:
@@ -146,7 +140,6 @@ def read_copies(disk: Disk, directory: str) -> dict[str, TermVote | None]:
 
 
 def _write(file: File, record: TermVote) -> None:
-    """Overwrite one of the two term files with ``record``, and sync it."""
     data = record.encode()
     file.write(0, data)  # in place, so that an election works on a full disk
     if file.size() > len(data):

@@ -69,13 +69,7 @@ class MemberRecord:
     addresses: tuple[str, ...] = ()
 
     def to_row(self, *, is_new: bool = False) -> list[Any]:
-        """Return the record as a list for CBOR encoding.
-
-        ``is_new`` means that the log entry being encoded is the one that admits this member. An entry cannot contain
-        its own index, so None stands for it. A voter without addresses uses the short form that older versions can
-        read.
-        """
-        # ``incarnation`` is the ID of the member's data directory, and ``index`` is the log entry that admitted it.
+        """Return the record's row. ``is_new`` means that the entry being encoded admits this member."""
         row: list[Any] = [self.incarnation, None if is_new else self.index]
         if self.state is MemberState.VOTER and not self.addresses:
             return row
@@ -125,7 +119,6 @@ def encode(
     log index.
     """
     body: list[Any] = sorted(ids)
-    # The payload is ``[voter ids, records]``, or only the voter ids if there are no records.
     if records:
         rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}
         body = [body, rows]
@@ -170,18 +163,13 @@ def _parse_list(body: object, index: int) -> MembershipList:
 
 
 def _parse_ids(ids: list[object]) -> tuple[str, ...]:
-    """Return the node ids as a tuple. Raises ValueError unless all of them are non-empty strings."""
     if not all(isinstance(id, str) and id for id in ids):
         raise ValueError("the value is not a list of voters")
     return tuple(str(id) for id in ids)
 
 
 def _parse_record(id: object, row: object, index: int) -> MemberRecord:
-    """Parse one member record of the list in entry ``index``. Raises ValueError.
-
-    The row is [data directory id, index of the entry that admitted it], optionally followed by the member's state and
-    addresses. An index of None means that this entry admitted the member.
-    """
+    """Parse one member record of the list in entry ``index``. Raises ValueError."""
     match row:
         case [bytes(directory_id), (int() | None) as stored_index, *optional_fields] if (
             isinstance(id, str) and id and len(directory_id) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
@@ -239,7 +227,6 @@ class MembershipHistory:
             self._entries.append(decode(payload, index))
         except ValueError as error:
             raise InternalError(f"entry {index} has an invalid membership list: {error}") from error
-        # ``known_ids`` collects every node that any list has named, including nodes that were removed later.
         self.known_ids |= self._entries[-1].member_ids
 
     def truncate_from(self, index: int) -> None:
@@ -278,7 +265,6 @@ class MembershipHistory:
         self._disk.rename(temporary, PATH)
         self._disk.sync_directory(DIRECTORY)
         self._stored = membership
-        # ``known_ids`` collects every node that any list has named, including nodes that were removed later.
         self.known_ids |= membership.member_ids
 
 

@@ -1,1 +1,1 @@
-"""Cluster formation and membership changes."""
+"""Cluster formation and membership changes. Start with ``bootstrap.py``, and then read ``changes.py``."""

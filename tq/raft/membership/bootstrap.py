@@ -136,8 +136,7 @@ class IdentityRecord:
         The format number also records whether the directory was restored from a backup or joined an existing cluster.
         Only those two formats include ``admitted_index``, the log position at which the directory entered the cluster.
         """
-        # One field stores both `is_formed` and `has_log`. Only a formed node has a log, so `has_log` is stored as a
-        # nonzero number, which older releases read as `is_formed` being true.
+        # Only a formed node has a log, so one field stores both facts.
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
         format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
@@ -157,8 +156,6 @@ class IdentityRecord:
             raise ValueError(
                 f"the file has format {format_}, but this version supports formats {FORMAT} to {FORMAT_RESTORED}"
             )
-        # The format number also says whether the data directory joined an existing cluster or was restored from a
-        # backup. Only those formats end with the log index at which it entered the cluster (`admitted`).
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
         return IdentityRecord(
             node_id,
@@ -169,7 +166,6 @@ class IdentityRecord:
             is_joiner=format_ == FORMAT_JOINED,
             admitted_index=admitted[0] if admitted else 0,
             is_restored=format_ == FORMAT_RESTORED,
-            # One field stores both whether the cluster is formed and whether this node has created its Raft log.
             has_log=formed == FORMED_WITH_LOG,
         )
 
@@ -211,12 +207,7 @@ class Identity:
         may_bootstrap: bool = True,
         delays_bootstrap: bool = False,
     ) -> None:
-        """Load the identity file, or create it in an empty data directory, and check it against the configuration.
-
-        A node without peers forms its cluster immediately. Other nodes first exchange the random ids of their data
-        directories (incarnations). Each then computes the cluster id from them, and the cluster is formed once all have
-        reported the same id.
-        """
+        """Load the identity file, or create it in an empty data directory, and check it against the configuration."""
         self._disk = disk
         self._configured_ids = sorted({node_id, *peers})
         self._may_bootstrap = may_bootstrap
@@ -232,8 +223,6 @@ class Identity:
         self._confirmed_peers: set[str] = set()  # The nodes that have reported the same cluster id as this one.
         record = self._load_or_create(disk, random, node_id, has_journal=has_journal)
         self._check_can_start(record, node_id, has_journal=has_journal)
-        # The next three callbacks consult the Raft log's membership, and are set once the log is open. They return why
-        # a peer's data directory is rejected, whether a node is a member, and whether it was removed.
         self.check_incarnation: Callable[[str, bytes, int], str | None] | None = None
         self.is_member: Callable[[str], bool] | None = None
         self.is_peer_removed: Callable[[str, int], bool] | None = None
@@ -323,7 +312,6 @@ class Identity:
     @property
     def is_waiting_to_join(self) -> bool:
         """Whether this node is waiting to be added to an existing cluster, even one that it has not contacted yet."""
-        # With some lengths of `cluster.peers`, such as 4 or 6, a node can only join a cluster and never form one.
         return not self.is_formed and (self._record.is_waiting or len(self._configured_ids) in JOIN_ONLY_SIZES)
 
     @property
@@ -341,12 +329,7 @@ class Identity:
         removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
     def mark_log_created(self) -> None:
-        """Record on disk that the data directory has a Raft log. Call this before the node votes or acknowledges
-        anything.
-
-        If the log later disappears, this flag keeps the node from starting, because it would have forgotten its votes
-        and acknowledgements.
-        """
+        """Record that the directory has a Raft log. Call this before the node votes or acknowledges anything."""
         if not self._record.has_log:
             self._write(attrs.evolve(self._record, has_log=True))
 
@@ -374,21 +357,13 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """A message that explains why this node will not form a new cluster, or None if it only has to wait for its
-        peers.
-
-        There are two obstacles. A member of an existing cluster may have connected to this node, in which case forming
-        would create a second cluster. Or the setting ``cluster.bootstrap`` may be false.
-
-        A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
-        ignores connections that were made before this process started.
-        """
+        """Why this node will not form a new cluster, or None if it only has to wait for its peers."""
         record, known_member = self._record, self._other_clusters.known_member
         if record.cluster_id is not None:
             return None
         if self._is_restoring:
             # These peers reported a cluster id that is not the new cluster's. That id can be computed only once no peer
-            # is awaited. `_unlisted_member` is a member of a cluster that has connected, and is not in `cluster.peers`.
+            # is awaited.
             conflicting_ids = (
                 id
                 for id, peer_cluster_id in self._peer_cluster_ids.items()
@@ -468,27 +443,19 @@ class Identity:
         )
 
     def generate_token(self) -> None:
-        """Store a new random token by which peers can tell this data directory from an older copy of it.
-
-        The caller sends the token to the peers.
-        """
+        """Store a new rollback token. The caller sends it to the peers."""
         if self.rollback_detector is not None:
             self.rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        A member must have the right cluster id and data directory id (``incarnation``), and must not run on an older
-        copy of that directory.
-
-        While a new cluster is forming, this method also advances that process. It first collects each configured peer's
-        directory id, from which the cluster id is computed. It then records which peers report the same cluster id.
+        While a new cluster is forming, this also advances the bootstrap.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
             )
-        # Store any evidence that the peer belongs to another cluster.
         self._record_cluster(ident)
         # While this node is waiting to be added to a cluster (`is_waiting`), it treats no peer as a member.
         if not self._is_member_or_initial_peer(ident) or self._record.is_waiting:
@@ -512,7 +479,6 @@ class Identity:
         if rejection is None and ident.cluster_id is not None and not self.is_formed:
             self._confirmed_peers.add(ident.node_id)  # The peer has reported the same cluster id.
             self._advance_bootstrap()
-        # The peer's rollback tokens reveal whether it runs on an older copy of its data directory.
         if rejection is None and ident.rollback_tokens is not None and self.rollback_detector is not None:
             reason = self.rollback_detector.validate_peer(
                 ident.node_id, ident.incarnation, ident.rollback_tokens, is_renewal=ident.is_token_renewal
@@ -530,12 +496,7 @@ class Identity:
         return self._record.is_restored or bool(self._restored_log_starts)
 
     def _record_cluster(self, ident: Ident) -> None:
-        """Store any evidence in a peer's identity that another cluster exists.
-
-        If this node is already in a cluster, it records whether the peer belongs to a different cluster. If this node
-        is not in a cluster yet, it stores the peer's node id and cluster id on disk. That record keeps this node from
-        creating a second cluster by mistake, even after a restart.
-        """
+        """Store any evidence in a peer's identity that another cluster exists."""
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
@@ -569,14 +530,9 @@ class Identity:
                 self.on_conflict_change()
 
     def _cancel_forming_if_cluster_exists(self) -> None:
-        """Stop forming a new cluster if this node has learned that a cluster already exists.
+        """Withdraw this node's promise if a node outside ``cluster.peers`` has shown that another cluster exists.
 
-        ``known_member`` is a peer that has connected and presented a cluster id. If that peer is not in the setting
-        ``cluster.peers``, it is not one of the nodes that are forming the new cluster, so its cluster must be another
-        one.
-
-        This node then erases the cluster id and members that it has stored. That is safe because a node does not vote
-        until its cluster is formed.
+        That is safe because a node does not vote until its cluster is formed.
         """
         record, known_member = self._record, self._other_clusters.known_member
         # This node has stored the members of a new cluster, and is neither joining nor restoring an existing one.
@@ -712,11 +668,7 @@ class Identity:
         return is_removed_member or self._validate_member(ident) is not None
 
     def _advance_bootstrap(self) -> None:
-        """Take the next steps toward forming a new cluster, as far as the peers' responses allow.
-
-        Once every configured node has sent its data directory id, this node computes the cluster id from them and
-        stores it. Once every node has reported the same cluster id, the cluster is marked as formed and Raft may start.
-        """
+        """Make the promise, and then mark the cluster as formed, as far as the peers' responses allow."""
         if self.is_waiting_to_join:
             return
         # The process may have stopped right after it recorded that another cluster exists.
@@ -792,7 +744,6 @@ class Identity:
         self._record = attrs.evolve(record, is_restored=False, is_joiner=True)
 
     def _store(self, record: IdentityRecord) -> None:
-        """Write the record durably, and then call ``on_change``."""
         self._write(record)
         if self.on_change is not None:
             self.on_change()

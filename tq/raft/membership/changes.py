@@ -116,11 +116,7 @@ class Membership:
         return self._journal.membership.current == self._current_list
 
     def reload(self) -> None:
-        """Adopt the latest membership list in the Raft log, if it differs from the previous one.
-
-        A list takes effect even while it is uncommitted. Its index is kept in ``_uncommitted_index``, so that
-        ``on_committed`` can report when the list becomes committed.
-        """
+        """Adopt the latest membership list in the Raft log, if it differs from the previous one."""
         if self.is_current:
             return
         self._current_list = self._journal.membership.current
@@ -135,18 +131,12 @@ class Membership:
         """
         if self._uncommitted_index > index:
             return False
-        # This is higher than any log index, so the test above makes later calls return False.
         self._uncommitted_index = _NO_INDEX
         self.on_change()
         return True
 
     def _derive_state(self) -> None:
-        """Recompute the voters, non-voters and related attributes from the latest membership list in the Raft log.
-
-        If the log has no list yet, the configured nodes are the voters. ``rejoining`` are the members that briefly have
-        no vote because their data directory was replaced. ``is_stable`` means that every member is a voter and none is
-        leaving.
-        """
+        """Recompute the voters, non-voters and related attributes from the latest membership list in the Raft log."""
         current_list = self._current_list
         self.voters = self._configured_voters if current_list is None else current_list.voters
         self.records = (
@@ -254,7 +244,6 @@ class Membership:
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
     def set_removed(self, *, is_removed: bool) -> None:
-        """Record whether this node has been removed from the cluster, and call ``on_removed`` if that has changed."""
         if is_removed != self.is_removed:
             self.is_removed = is_removed
             self.on_removed()
@@ -369,7 +358,6 @@ class Membership:
             if name in records:  # Adding an existing member only cancels its pending removal, if any.
                 records = self._with_removal_cancelled(records, name)
             else:
-                # A real addition records the ID of the node's data directory, which a simulation does not need.
                 records = self._with_added(records, name, _PLACEHOLDER_DIRECTORY_ID)
         removed = list(remove)
         for name in removed:
@@ -400,7 +388,6 @@ class Membership:
         return {**records, name: MemberRecord(incarnation, 0, MemberState.NON_VOTER, addresses)}
 
     def _with_removal_cancelled(self, records: MemberRecords, name: str) -> MemberRecords:
-        """Return the records with ``name`` no longer marked as leaving."""
         if records[name].state is not MemberState.LEAVING:
             return records
         state = MemberState.VOTER if name in self.voters else MemberState.NON_VOTER

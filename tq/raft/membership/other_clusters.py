@@ -62,20 +62,13 @@ class OtherClusters:
             ) from error
 
     def set_known_member(self, known_member: ClusterMember | None) -> None:
-        """Store the node that showed that a cluster already exists, or forget it if ``known_member`` is None."""
         self._store(known_member, self.foreign_peers)
 
     def set_foreign(self, peer: str, *, is_foreign: bool) -> None:
-        """Store whether the configured ``peer`` belongs to a different cluster."""
         self._store(self.known_member, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
     def _store(self, known_member: ClusterMember | None, foreign_peers: frozenset[str]) -> None:
-        """Durably store what this node has learned about other clusters, if it has changed. Raises StorageFailed.
-
-        ``known_member`` is a member of an existing cluster that connected while this node had no cluster.
-        ``foreign_peers`` are the peers that belong to a different cluster than this node. The file is deleted if there
-        is nothing to store.
-        """
+        """Durably store any change, and delete the file if there is nothing to store. Raises StorageFailed."""
         if (known_member, foreign_peers) == (self.known_member, self.foreign_peers):
             return
         try:

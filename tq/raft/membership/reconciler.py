@@ -55,11 +55,6 @@ def plan_next_change(
 ) -> MembershipChange | None:
     """Return the next membership change, or None if nothing can be changed now.
 
-    The first applicable step is chosen: restore the vote of a member whose data directory was replaced, remove a
-    leaving non-voter, remove a leaving voter that is unavailable, promote caught-up non-voters, and finally remove a
-    leaving voter that is available. Successors are thus promoted before a working voter leaves. A leader that is
-    leaving must transfer leadership first.
-
     Args:
         is_ready: returns whether a non-voter has been up to date for long enough to be promoted.
         is_unavailable: returns whether a member has stopped responding.

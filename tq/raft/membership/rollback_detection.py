@@ -78,8 +78,7 @@ class RollbackDetector:
     def generate_token(self) -> None:
         """Generate a new random token, and durably store it with the most recent earlier ones.
 
-        The caller sends the tokens to the peers. An older copy of this node's data directory lacks the new token, which
-        is how the peers recognize such a copy.
+        The caller sends the tokens to the peers.
         """
         token = self._random.bytes(TOKEN_BYTES)
         with self._file_lock:
@@ -97,10 +96,6 @@ class RollbackDetector:
     ) -> str | None:
         """Return a reason to reject the peer if it runs on an older copy of its data directory, or else None.
 
-        Each node stores a numbered series of random tokens in its data directory, and sends the latest ones to its
-        peers. This method compares them with the last token that it recorded for the peer. The directory is an older
-        copy if it has not reached that token's number, or has a different token at that number.
-
         A peer with a new directory id (``incarnation``) is accepted without a comparison. The tokens of an accepted
         peer are recorded.
         """
@@ -108,8 +103,6 @@ class RollbackDetector:
         if peer is None or peer.incarnation != incarnation:
             self._record(node_id, PeerTokens(incarnation, tokens))
             return None
-        # `recent` lists tokens newest first, and `number` is the number of the newest. `at(n)` is token number n, or
-        # None.
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
         # The second condition recognizes a copy that was rejected before, by the token that was remembered then.
@@ -130,18 +123,13 @@ class RollbackDetector:
         return None
 
     def _record(self, node_id: str, peer: PeerTokens) -> None:
-        """Store a peer's tokens, writing the file only if they have changed."""
         if self._peers.get(node_id) != peer:
             self._peers[node_id] = peer
             self.save()
 
     def _write(self, own_tokens: RollbackTokens) -> None:
-        """Durably store this node's random tokens, and the latest ones seen from each peer. Raises StorageFailed.
-
-        A peer that later lacks its recorded token is running on an older copy of its data directory.
-        """
+        """Durably store this node's random tokens, and the latest ones seen from each peer. Raises StorageFailed."""
         peers = {node_id: list(attrs.astuple(peer)) for node_id, peer in self._peers.copy().items()}
-        # The tokens are numbered. `number` is that of the newest, and `recent` lists the latest tokens, newest first.
         body = cbor.dumps([FORMAT, own_tokens.number, list(own_tokens.recent), peers])
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
@@ -152,10 +140,7 @@ class RollbackDetector:
 
 
 def load_tokens(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
-    """Return this node's rollback tokens and those recorded for its peers, or None if the file does not exist.
-
-    Each node generates a numbered series of random tokens, by which its peers can recognize an older copy of its data.
-    """
+    """Return this node's rollback tokens and those recorded for its peers, or None if the file does not exist."""
     try:
         data = checksummed_file.read(disk, FILE_NAME)
     except OSError as error:
@@ -176,8 +161,6 @@ def load_tokens(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | No
             f"format {FORMAT}. Upgrade tq on this node"
         )
     _format, own_newest_number, own_tokens, peers = fields
-    # For each peer, ``incarnation`` is the ID of its data directory. ``rejected`` is the number and the value of the
-    # newest token from a rejected copy of that directory.
     return RollbackTokens(own_newest_number, tuple(own_tokens)), {
         node_id: PeerTokens(incarnation, RollbackTokens(newest_number, tuple(tokens)), *rejected)
         for node_id, (incarnation, (newest_number, tokens), *rejected) in peers.items()

@@ -53,7 +53,6 @@ async def accept(listener: socket.socket, count_max: int = 1) -> list[tuple[sock
             except BlockingIOError:
                 break
             except OSError as error:
-                # Only this connection failed, so try the next one.
                 if error.errno in CONNECTION_ERRNOS:
                     continue
                 if error.errno not in RESOURCE_ERRNOS:

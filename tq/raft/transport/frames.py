@@ -66,8 +66,7 @@ class MessageReader:
         """Return the next (type, channel, body), or None if more bytes are needed. Raises ProtocolError.
 
         A complete message has the type WHOLE, even if it was reassembled from chunks. The other frames have no channel,
-        so 0 is returned for it: PING and PONG are keepalives, IDENT is the sender's identity, and BYE is its reason for
-        closing.
+        so 0 is returned for it.
         """
         while (frame := self._reader.next_frame()) is not None:
             type_, body = frame
@@ -88,10 +87,7 @@ class MessageReader:
         return None
 
     def _add_chunk(self, body: bytes) -> bytes | None:
-        """Buffer a chunk, and return the whole message if this was its last chunk.
-
-        A chunk consists of a channel byte, a flag byte (``MORE`` or ``LAST``) and the data.
-        """
+        """Buffer a chunk, and return the whole message if this was its last chunk."""
         channel = _parse_channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
             raise ProtocolError("a peer sent a message chunk without a valid continuation flag")
@@ -111,7 +107,6 @@ class MessageReader:
 
 
 def _parse_channel(body: bytes) -> int:
-    """Return a frame's first byte, which selects the Raft, forwarding or status channel. Raises ProtocolError."""
     if not body or body[0] not in CHANNELS:
         raise ProtocolError("a peer sent a message on an unknown channel")
     return body[0]

@@ -74,10 +74,8 @@ class Handshake:
         if len(secret) < SECRET_BYTES_MIN:
             raise AssertionError("the caller must validate the secret's length")
         self.is_done = False
-        # The bytes that arrived after the end of the handshake, for the caller to process.
         self.trailing_data = b""
         self._side = side
-        # There are two secrets during a rotation. Both are accepted, and the first is presented.
         self._secrets = split_secrets(secret)
         self._primary_secret = self._secrets[0]
         self._nonce = random.bytes(NONCE_BYTES)
@@ -162,10 +160,7 @@ class Handshake:
             self._output = self._compute_proof(Side.INITIATOR, matching_secrets[0])  # use the same secret as the peer
 
     def _compute_proof(self, side: Side, secret: bytes) -> bytes:
-        """Return the HMAC of both nonces by which ``side`` proves that it has ``secret``.
-
-        The side's name is included so that a proof cannot be reflected to its sender.
-        """
+        """Return the HMAC of both nonces by which ``side`` proves that it has ``secret``."""
         assert self._peer_nonce is not None
         is_initiator = self._side is Side.INITIATOR
         initiator_nonce, acceptor_nonce = (

@@ -52,21 +52,13 @@ class Ident:
     is_token_renewal: bool = attrs.field(default=False, eq=False)
 
     def encode(self) -> bytes:
-        """Return the body of an IDENT frame.
-
-        ``incarnation`` is the ID of the node's data directory, and ``to_id`` is the node that it expects to reach.
-        ``admitted_index``, the log entry that added the node, is omitted for an initial member.
-        """
+        """Return the body of an IDENT frame."""
         fields: list[object] = [self.cluster_id, self.node_id, self.incarnation, self.to_id]
         return cbor.dumps([*fields, self.admitted_index] if self.admitted_index else fields)
 
     @staticmethod
     def decode(data: bytes) -> Ident:
-        """Parse the body of an IDENT frame, in which a peer presents its identity. Raises ProtocolError.
-
-        ``to_id`` is the node that the peer expects to reach. The optional index is that of the log entry that admitted
-        the peer's data directory to the cluster.
-        """
+        """Parse the body of an IDENT frame, in which a peer presents its identity. Raises ProtocolError."""
         try:
             fields: Any = cbor.loads(data)
         except ValueError as error:
@@ -87,17 +79,14 @@ class Ident:
 
 
 def _is_id(value: object) -> bool:
-    """Return whether ``value`` is a valid cluster id or data directory id, or is None."""
     return value is None or (isinstance(value, bytes) and len(value) == limits.ID_BYTES)
 
 
 def _is_index(rest: list[object]) -> bool:
-    """Return whether the trailing fields of a peer's identity are empty, or are a single positive log index."""
     return not rest or (len(rest) == 1 and type(rest[0]) is int and 0 < rest[0] < 1 << 63)
 
 
 def _is_name(value: str) -> bool:
-    """Return whether ``value`` has a valid length for a node id."""
     return 0 < len(value) <= ID_CHARS_MAX
 
 
@@ -140,12 +129,10 @@ class PeerConnection:
         self.peer: Ident | None = None  # set once the peer is identified and accepted
         self.send_queue = SendQueue()
         self.is_closed = False
-        # The reason and the code in the BYE frame with which the peer closed the connection, if it sent one.
         self.bye_reason: str | None = None
         self.bye_code = b""
         self._has_peer_tokens = False
         self._rejection_code = b""  # Why this node rejected the peer. It is sent in this node's BYE frame.
-        # Whether this node opened or accepted the connection.
         self._side = side
         self._ident = ident
         self._validate_peer = validate_peer
@@ -172,7 +159,6 @@ class PeerConnection:
         # Any data shows that the peer is alive, so it counts as the response to an outstanding ping.
         self._ping_sent_ms = None
         try:
-            # ``_handshake`` becomes None once authentication has finished. Only the bytes after it are frames.
             if self._handshake is not None:
                 data = self._feed_handshake(self._handshake, data)
                 if self._handshake is not None:
@@ -200,11 +186,7 @@ class PeerConnection:
         return self._last_received_ms
 
     def send_tokens(self, tokens: RollbackTokens) -> None:
-        """Queue the tokens by which the peer checks that this node's data directory is not an older copy.
-
-        Only an outbound connection may send them.
-        """
-        # A WHOLE frame holds one complete message, preceded by a byte with its channel number.
+        """Queue this node's rollback tokens. Only an outbound connection may send them."""
         self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + tokens.encode())
 
     @property
@@ -217,8 +199,7 @@ class PeerConnection:
         self.is_closed = True
         if self._handshake is not None:
             return b""
-        # Discard the queued frames. The BYE frame holds the reason, followed by a zero byte and a code if the peer must
-        # act on a rejection, for example because it was removed from the cluster.
+        # Discard the queued frames.
         self.send_queue = SendQueue()
         self.send_queue.push_frame(
             frames.BYE, reason.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
@@ -245,7 +226,6 @@ class PeerConnection:
     @property
     def next_deadline_ms(self) -> int:
         """The monotonic time at which ``tick`` must next run, to send a ping or to time out the connection."""
-        # A peer that has not identified itself yet has a fixed time to do so.
         if self.peer is None:
             return self._opened_ms + limits.PEER_HANDSHAKE_MS
         # A silent peer is pinged first. If a ping was already sent, the next deadline closes the connection.
@@ -255,11 +235,7 @@ class PeerConnection:
     # ---- internals --------------------------------------------------------------------------------
 
     def _feed_handshake(self, handshake: Handshake, data: bytes) -> bytes:
-        """Pass received bytes to the authentication handshake, and return any bytes that arrived after its end.
-
-        When the handshake finishes, the node that opened the connection queues its identity (the IDENT frame). It also
-        queues its rollback tokens, which let the peer detect an outdated copy of a data directory.
-        """
+        """Pass received bytes to the authentication handshake, and return any bytes that arrived after its end."""
         handshake.receive(data)
         if not handshake.is_done:
             return b""
@@ -273,12 +249,7 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Process the frames in ``data``, and return the (channel, message) pairs for the node.
-
-        The peer's first frame must be its identity (IDENT), and BYE closes the connection. A WHOLE frame holds a
-        complete message. One kind of message is handled here instead of being returned: the peer's rollback tokens,
-        which reveal whether it runs on an older copy of its data directory.
-        """
+        """Process the frames in ``data``, and return the (channel, message) pairs for the node."""
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:
@@ -305,19 +276,12 @@ class PeerConnection:
         return messages
 
     def _handle_bye(self, body: bytes) -> None:
-        """Close the connection at the peer's request, and keep the reason and the optional code that follows a zero
-        byte.
-        """
         text, _, self.bye_code = body.partition(b"\0")
         self.bye_reason = text.decode(errors="replace")
         self.is_closed = True
 
     def _handle_tokens(self, peer: Ident, tokens: RollbackTokens) -> None:
-        """Check whether the peer runs on an older copy of its data directory. Raises ProtocolError if it is rejected.
-
-        A node regularly writes a random token to its data directory, and its peers remember the tokens. An older copy
-        lacks the newest one, so the peer's identity is validated again with the ``tokens`` that it has sent.
-        """
+        """Validate the peer again, now with its rollback tokens. Raises ProtocolError if it is rejected."""
         self._validate(attrs.evolve(peer, rollback_tokens=tokens, is_token_renewal=self._has_peer_tokens))
         self._has_peer_tokens = True
 
@@ -333,7 +297,6 @@ class PeerConnection:
         if type_ != frames.IDENT:
             raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
-        # ``to_id`` is the node that the sender of an identity expects to reach.
         if ident.to_id != self._ident.node_id:
             raise ProtocolError(
                 f"{ident.node_id} tried to connect to {ident.to_id}, but reached {self._ident.node_id}. Check the "
@@ -346,7 +309,6 @@ class PeerConnection:
             )
         self._validate(ident)
         self.peer = ident
-        # Only small frames were accepted while the peer was unidentified.
         self._reader.allow_large_frames()
         if self._side is Side.ACCEPTOR:
             own_ident = attrs.evolve(self._ident, to_id=ident.node_id)

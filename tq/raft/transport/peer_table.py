@@ -179,11 +179,7 @@ class PeerTable:
         self.close_inbound()
 
     def broadcast_tokens(self) -> None:
-        """Send this node's current rollback tokens to all reachable peers.
-
-        A node regularly writes a new random token to its data directory, and its peers remember the tokens. If the node
-        later starts from an older copy of the directory, it lacks the newest token, so the peers can reject it.
-        """
+        """Send this node's current rollback tokens to all reachable peers."""
         tokens = self._get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
             if connection is not None and tokens is not None:
@@ -205,11 +201,7 @@ class PeerTable:
         return [peer for peer in self._outbound if self._get_usable(peer) is not None]
 
     def get_bye_reasons(self, code: bytes) -> list[str]:
-        """Return the reasons that peers gave when they closed this node's connection with the rejection ``code``.
-
-        The code is REMOVED if this node was removed from the cluster, or OUTDATED if its data directory is an older
-        copy.
-        """
+        """Return the reasons that peers gave when they closed this node's connection with the rejection ``code``."""
         return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
     @property
@@ -262,8 +254,6 @@ class PeerTable:
     def on_connecting(self, peer: str) -> None:
         """Record the start of a connection attempt. ``on_connected`` or ``on_outbound_closed`` must follow."""
         outbound = self._outbound[peer]
-        # Forget whether the previous attempt was refused. ``is_active`` stays set until this attempt or its connection
-        # ends.
         outbound.is_refused, outbound.is_active = False, True
         outbound.backoff.on_attempt()
 
@@ -290,8 +280,6 @@ class PeerTable:
             is_refused: the peer's address refused the connection.
         """
         outbound = self._outbound[peer]
-        # A peer that rejects this node sends a final BYE frame with a reason. The frame also has a code if this node
-        # was removed from the cluster or its data directory is outdated.
         code = b"" if outbound.connection is None else outbound.connection.protocol.bye_code
         if outbound.connection is not None:
             outbound.bye_code = code
@@ -317,9 +305,6 @@ class PeerTable:
         """Create and return the handshake state for a new inbound connection. ``stop`` closes that connection.
 
         The caller must call ``on_inbound_closed`` when the connection ends.
-
-        Only a limited number of connections may be unidentified. At the limit, one is closed to make room, preferably
-        the oldest that has not even started the handshake. Idle connections therefore cannot keep a real peer out.
         """
         if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
             silent = (candidate for candidate in self._unidentified if not candidate.protocol.has_peer_hello)
@@ -337,14 +322,12 @@ class PeerTable:
         # Skip this if a newer connection from the same node has already replaced this one.
         if peer is not None and self._inbound.get(peer.node_id) is connection:
             del self._inbound[peer.node_id]
-            # If the peer's address also refuses connections, report that its process has exited.
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
         """Process a connection's incoming bytes, and pass its complete messages to ``on_message``.
 
-        The first time that the peer's identity is known, the connection is registered as established. A connection
-        without a ``target`` is one that the peer opened. Exceptions from ``on_message`` propagate.
+        Exceptions from ``on_message`` propagate.
 
         Raises:
             ProtocolError: the caller must send the BYE frame and close the connection.
@@ -359,7 +342,6 @@ class PeerTable:
             if connection.target is None:
                 self._register_inbound(protocol.peer.node_id, connection)
             else:
-                # Record the success for the reconnection backoff, and report that the peer is now reachable.
                 self._outbound[connection.target].backoff.on_established()
                 self._on_change(connection.target, True)
             connection.on_identified()
@@ -374,25 +356,15 @@ class PeerTable:
         return self._inbound_rejection or self._validate_and_record(ident)
 
     def _validate_and_record(self, ident: Ident) -> Rejection | None:
-        """Return why the node with the identity ``ident`` may not connect, or None if it may.
-
-        The decision is also recorded in ``rejections``, from which status reports show the nodes that are being
-        rejected.
-        """
         rejection = self._validate_peer(ident)
         if rejection is None:
             self.rejections.on_accepted(ident)
         else:
-            # The last argument is when another connected broker with the same node ID last sent data, or None.
             self.rejections.on_rejected(ident, rejection.message, self._get_duplicate_activity_ms(ident))
         return rejection
 
     def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
-        """Return when data last arrived from another connected broker that uses the same node ID as ``ident``.
-
-        ``ident`` is the identity that a connecting broker has presented. The ID of its data directory
-        (``incarnation``) distinguishes brokers with the same node ID. Return None if no such broker is connected.
-        """
+        """Return when another connected broker with the same node ID last sent data, or None if there is none."""
         rival = self._inbound.get(ident.node_id)
         if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:
             return None
@@ -406,11 +378,7 @@ class PeerTable:
         return outbound.connection
 
     def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
-        """Record an inbound connection, now that the handshake has shown that it comes from the node ``peer``.
-
-        The connection replaces any older one from the same node. Nodes that are not in this node's peer list may
-        connect too, but only ``UNLISTED_PEERS_MAX`` of them. Beyond that, the oldest such connection is closed.
-        """
+        """Record an inbound connection, now that the handshake has shown that it comes from the node ``peer``."""
         self._unidentified.pop(connection, None)
         older = self._inbound.get(peer)
         self._inbound[peer] = connection
@@ -420,8 +388,7 @@ class PeerTable:
         if len(unlisted) > UNLISTED_PEERS_MAX:
             self._inbound[unlisted[0]].close()
         outbound = self._outbound.get(peer)
-        # The node is evidently running, so end the reconnection backoff. ``on_inbound_connection`` returns True if this
-        # node is waiting to reconnect or its attempt has stalled. Interrupting either starts a new attempt now.
+        # The node is evidently running, so end any backoff or stalled attempt, which starts a new attempt now.
         if outbound is not None and outbound.backoff.on_inbound_connection():
             self._interrupt_outbound(peer)
 
@@ -432,10 +399,6 @@ class PeerTable:
             outbound.connection.close()
 
     def _notify_if_exited(self, peer: str) -> None:
-        """Call ``on_peer_exit`` if the peer's process has evidently exited.
-
-        That is the case if its address refused the last connection attempt and no connection from it is still open.
-        """
         outbound = self._outbound.get(peer)
         if outbound is not None and outbound.is_refused and peer not in self._inbound:
             self._on_peer_exit(peer)

@@ -77,10 +77,9 @@ class PreauthBudget:
         self._exemptions: Counter[str] = Counter()
 
     async def wait_for_budget(self) -> float:
-        """Wait until there is CPU budget for another unauthenticated connection. Charge and return its estimated cost.
+        """Wait for budget, and then charge and return the connection's estimated cost.
 
-        The budget limits the CPU time that connections may use before they authenticate. Raises Backpressure if the
-        wait lasts ``WAIT_TIMEOUT_S``.
+        Raises Backpressure if the wait lasts ``WAIT_TIMEOUT_S``.
         """
         arrived_s = trio.current_time()
         if not self._waiting and self._refill(arrived_s):  # ``_refill`` returns whether any budget is available.
@@ -101,8 +100,6 @@ class PreauthBudget:
 
     async def _admit_waiters(self) -> None:
         """Let the waiting connections proceed, newest first, as the CPU budget allows.
-
-        The newest goes first because the client of the oldest has probably given up.
 
         Waiters that have timed out are woken without being charged.
         """
@@ -130,11 +127,7 @@ class PreauthBudget:
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        """Add CPU seconds to the budget for the time since the last call, and return whether any budget is available.
-
-        The budget grows by ``CPU_SHARE`` of the elapsed time, plus ``IDLE_SHARE`` of the time in which this thread was
-        idle. The amount is added as a negative charge.
-        """
+        """Add CPU seconds to the budget for the time since the last call, and return whether any budget is available."""
         cpu_s = self.cpu_time_s()
         elapsed_s = now_s - self._refilled_s
         idle_s = elapsed_s - (cpu_s - self._refill_cpu_s)
@@ -154,11 +147,7 @@ class PreauthBudget:
             del self._exemptions[next(iter(self._exemptions))]
 
     def use_exemption(self, address: str) -> bool:
-        """Return whether a connection from ``address`` may skip the wait for CPU budget, and use up that permission if
-        so.
-
-        An address earns one such exemption each time that it authenticates.
-        """
+        """Use up one of the address's exemptions, and return whether it had any."""
         exemptions = self._exemptions.pop(address, 0)
         if exemptions > 1:
             self._exemptions[address] = exemptions - 1
@@ -179,11 +168,9 @@ class PreauthTicket:
         self._measuring_since_cpu_s = 0.0  # The thread's CPU time when the connection's task last resumed.
 
     async def wait_for_budget(self) -> None:
-        """Wait until this new connection may be read, and from then on charge its CPU time to the budget that the port
-        shares.
+        """Wait until this connection may be read, and start metering it, unless it is exempt.
 
-        The budget limits the CPU time of unauthenticated connections. A connection neither waits nor is charged if it
-        is exempt, which its address earns by having authenticated earlier. Raises Backpressure if the wait times out.
+        Raises Backpressure if the wait times out.
         """
         if not self._is_exempt and not self._budget.use_exemption(self._address):
             self._charged_s = await self._budget.wait_for_budget()
@@ -192,11 +179,7 @@ class PreauthTicket:
             self._is_metered = True
 
     def spend(self, seconds: float) -> None:
-        """Record CPU time used for this connection, and charge the shared budget for any that was not already charged.
-
-        An estimated cost was charged in advance when the connection was allowed to proceed. A connection that is exempt
-        or has authenticated is not metered, and is not charged.
-        """
+        """Record a metered connection's CPU time, and charge whatever exceeds the advance charge."""
         if self._is_metered:
             self._spent_s += seconds
             if self._spent_s > self._charged_s:
@@ -204,10 +187,7 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """Refund this connection's CPU time to the shared budget, and add as much again.
-
-        The address also earns an exemption: its next connection does not have to wait for CPU budget.
-        """
+        """Refund this connection's CPU time, add as much again, and give its address an exemption."""
         self._budget.add_exemption(self._address)
         if self._is_metered:
             self._is_metered = False
@@ -223,9 +203,8 @@ class PreauthTicket:
             self._budget.charge(self._spent_s - self._charged_s)
 
     def measure(self, step: Callable[..., T], *arguments: Any) -> T:
-        """Call ``step``, and charge its CPU time to this connection.
+        """Call ``step``, and charge its CPU time if this connection is metered.
 
-        Nothing is charged unless the connection is metered. It is not metered if it is exempt or has authenticated.
         ``step`` itself can start or end the metering, so the flag is checked both before and after the call.
         """
         if self._is_metered:
@@ -249,11 +228,9 @@ class Metered(Generator[Any, Any, T]):
         return self
 
     def send(self, value: Any) -> Any:
-        """Resume the coroutine with ``value``, and charge the CPU time until its next pause to the connection."""
         return self._ticket.measure(self._work.send, value)
 
     def throw(self, *error: Any) -> Any:
-        """Resume the coroutine with an exception, and charge the CPU time until its next pause to the connection."""
         return self._ticket.measure(self._work.throw, *error)
 
 
@@ -275,20 +252,12 @@ class AcceptLimiter:
         self._budget = budget
         self._tokens = float(limits.HANDSHAKES_MAX)
         self._refilled_s = now_s
-        # The addresses that have connected in the current second, which began at `_window_start_s`. They cannot use the
-        # last tokens, so that one address cannot lock out all others.
+        # The addresses that have connected in the current second, which began at `_window_start_s`.
         self._recent_addresses: set[str] = set()
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:
-        """Apply the rate limit to a new connection. Return a ticket that tracks its CPU time, or None if it must be
-        closed.
-
-        The limit is a token bucket, and each connection costs one token. The last ``HANDSHAKES_PER_S`` tokens are
-        reserved for addresses that have not connected in the current second, so that one address cannot lock out all
-        others. If no token is available, an address is still admitted if it holds an exemption, which it earned by
-        authenticating earlier.
-        """
+        """Return a new connection's ticket, or None if it must be closed. An exemption can replace a token."""
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
         self._refilled_s = now_s
         if now_s - self._window_start_s >= 1:

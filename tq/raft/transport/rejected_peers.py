@@ -129,9 +129,8 @@ class RejectedPeers:
         """Forget that a node was being rejected, now that a connection from it has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
         rejection = self._by_node.get(ident.node_id)
-        # A peer that runs on an older copy of its data directory is accepted at first. It then sends its rollback
-        # tokens, values stored in the directory that reveal an outdated copy, and is rejected only then. So keep the
-        # rejection until the tokens have been checked, unless the peer now has a different directory (incarnation).
+        # An older copy of a data directory is accepted until it sends its rollback tokens. Keep the rejection until
+        # those have been checked, unless the peer now has a different incarnation.
         if rejection is not None and (
             ident.rollback_tokens is not None or ident.incarnation != rejection.ident.incarnation
         ):

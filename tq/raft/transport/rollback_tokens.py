@@ -32,28 +32,17 @@ class RollbackTokens:
     recent: tuple[bytes, ...]
 
     def at(self, token_number: int) -> bytes | None:
-        """Return the token with the given number, or None if it was discarded or has not been generated yet.
-
-        ``self.number`` is the number of the newest token, which comes first in ``recent``.
-        """
+        """Return the token with the given number, or None if it was discarded or has not been generated yet."""
         position = self.number - token_number
         return self.recent[position] if 0 <= position < len(self.recent) else None
 
     def encode(self) -> bytes:
-        """Encode the tokens as a message for a peer. The wire format calls them "marks".
-
-        Nodes of the first release reject unknown messages. The message therefore poses as a status response (kind 1) to
-        the request with ID 0. No such request is ever sent, so those nodes ignore it.
-        """
+        """Encode the tokens as a message for a peer. The wire format calls them "marks"."""
         return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.recent)}])
 
     @staticmethod
     def decode(message: bytes) -> RollbackTokens:
-        """Parse a peer's tokens, ignoring fields from later versions. Raises ProtocolError.
-
-        For compatibility with the first release, the message poses as a status response (kind 1) to request ID 0. The
-        wire format calls the tokens "marks".
-        """
+        """Parse a peer's tokens, ignoring fields from later versions. Raises ProtocolError."""
         try:
             fields: Any = cbor.loads(message)
         except ValueError as error:

@@ -25,8 +25,6 @@ URGENT_FRAMES_MAX: Final = 10_000
 
 
 class SendQueue:
-    """The bounded queue of outgoing messages for one peer, in which urgent messages overtake large ones."""
-
     def __init__(self, bytes_max: int = limits.PEER_OUT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._urgent: deque[tuple[int, bytes]] = deque()  # (message size, encoded frame)

@@ -55,10 +55,6 @@ class SocketStream:
     """
 
     def __init__(self, sock: socket.socket, tls: TlsSocket | None = None, early_data: bytes = b"") -> None:
-        """Wrap a connected socket, and ``tls`` if the connection is encrypted.
-
-        ``early_data`` is data that arrived together with the end of the TLS handshake. The first read returns it.
-        """
         self._socket = sock
         self._send = (tls or sock).send
         self._recv = tls.recv if tls else partial(read_bytes, sock.recv_into)
@@ -66,7 +62,6 @@ class SocketStream:
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
-        """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
             return self._send(data)
         except (BlockingIOError, InterruptedError):
@@ -85,10 +80,6 @@ class SocketStream:
             self._is_sending = False
 
     async def receive_some(self) -> bytes:
-        """Wait for data and return it. The result is empty at the end of the stream.
-
-        Any data that arrived together with the end of the TLS handshake is returned first.
-        """
         if self._early_data:
             early, self._early_data = self._early_data, b""
             return early

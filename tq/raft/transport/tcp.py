@@ -57,10 +57,7 @@ class Writer:
             self._has_backlog.set()
 
     async def run(self) -> None:
-        """Run until cancelled, and send the remaining output whenever the socket did not accept all of it immediately.
-
-        ``flush`` writes without blocking, and sets ``_has_backlog`` if bytes are left over.
-        """
+        """Run until cancelled, and send the remaining output whenever the socket did not accept all of it immediately."""
         while True:
             await self._has_backlog.wait()
             # A trio event cannot be cleared, so replace it.
@@ -165,7 +162,6 @@ class PeerTransport:
 
     async def run(self, *listeners: socket.socket) -> None:
         """Connect to the peers and accept their connections, until cancelled."""
-        # Limit the rate and the CPU time of inbound connections that have not authenticated yet.
         limiter = AcceptLimiter(self._budget, trio.current_time())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -197,7 +193,6 @@ class PeerTransport:
         while peer in self._peers:
             # Other methods cancel this scope to restart the loop, for example when the peer's address changes.
             with trio.CancelScope() as self._connect_scopes[peer]:
-                # Wait for the reconnection backoff to end.
                 await trio.sleep(max(0, self.table.due_ms(peer) - self._clock.monotonic_ms()) / 1000)
                 await self._connect_once(peer)
         del self._connect_scopes[peer], self._failed_attempts[peer]
@@ -246,11 +241,7 @@ class PeerTransport:
         return self._initial_addresses.get(peer, current) if self._failed_attempts[peer] % 2 else current
 
     async def _serve(self, sock: socket.socket, address: str, limiter: AcceptLimiter, ticket: PreauthTicket) -> None:
-        """Run one inbound connection until it closes, and log why it closed.
-
-        Unauthenticated connections share a budget of CPU time. ``ticket`` charges this connection's time to that budget
-        until the peer has identified itself.
-        """
+        """Run one inbound connection until it closes, and log why it closed."""
 
         def on_identified() -> None:
             """Refund what the connection was charged against the limits for unauthenticated connections."""
@@ -261,7 +252,6 @@ class PeerTransport:
             connection = self.table.on_accepted(scope.cancel)
             connection.on_identified = on_identified
             try:
-                # ``Metered`` awaits the coroutine and charges its CPU time to the ticket.
                 close_reason = await Metered(ticket, self._handshake_and_run(connection, sock, ticket))
                 self._log_close(address, close_reason)
             except trio.TooSlowError:

@@ -49,7 +49,6 @@ class TlsSocket:
     """
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> None:
-        """Wrap a connected socket. ``host`` is the server's name on the client side, and None on the server side."""
         self._socket = sock
         # OpenSSL reads and writes ciphertext in these memory buffers instead of using the socket.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -81,7 +80,6 @@ class TlsSocket:
                 if is_first_step:
                     self._check_peer_is_waiting()
             is_done, is_first_step = self._handshake_step(), False
-            # Send the bytes that OpenSSL has written to its output buffer during this step.
             self._unsent += self._outgoing.read()
             while self._unsent:
                 try:
@@ -169,11 +167,6 @@ class TlsSocket:
         """Encrypt and send as much of ``data`` as possible, and return the number of plaintext bytes sent.
 
         Raises BlockingIOError if no bytes could be sent.
-
-        Data is encrypted in chunks, and the kernel may accept only part of an encrypted chunk. Such a chunk is not
-        counted as sent, so the caller passes the same bytes again. They must not be encrypted twice.
-        ``_unreported_bytes`` holds their number, and the next call counts them as sent once the rest of the encrypted
-        chunk has been written.
         """
         sent_bytes = 0
         view = memoryview(data)
