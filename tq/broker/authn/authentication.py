@@ -325,6 +325,8 @@ class Authenticator:
         The key is looked up again here, so a client with an unknown, expired or revoked key gets no permissions.
         """
         stored_key = self._keyring.keys.get(relayed_id)
+        # The three constants stand for a client that used the admin key file, a client without a key in a cluster that
+        # requires none, and a client without a key on the forwarding node's own machine.
         if relayed_id == FILE_ADMIN_ID:
             requester.principal = ADMIN_KEY_FILE_CLIENT
         elif relayed_id == ANONYMOUS_ID and not self.is_required:
