@@ -127,7 +127,7 @@ class PreauthBudget:
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        """Add CPU seconds to the budget for the time since the last call, and return whether any budget is available."""
+        """Refill the budget for the time since the last call, and return whether any budget is available."""
         cpu_s = self.cpu_time_s()
         elapsed_s = now_s - self._refilled_s
         idle_s = elapsed_s - (cpu_s - self._refill_cpu_s)

@@ -57,7 +57,7 @@ class Writer:
             self._has_backlog.set()
 
     async def run(self) -> None:
-        """Run until cancelled, and send the remaining output whenever the socket did not accept all of it immediately."""
+        """Send the output that ``flush`` has left over, until cancelled."""
         while True:
             await self._has_backlog.wait()
             # A trio event cannot be cleared, so replace it.
