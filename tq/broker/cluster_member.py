@@ -205,7 +205,10 @@ class Member:
     def _update_connections(self) -> None:
         """Update the set of nodes that this node connects to.
 
-        If a node is in several of these groups, the address on the right of ``|`` wins.
+        The set contains the other members, the nodes that have asked to join, and recently removed nodes, which must
+        still learn of their removal. It also contains unlisted peers, which send messages although this node's possibly
+        outdated member list lacks them. If a node is in several of these groups, the address on the right of ``|``
+        wins.
         """
         joining = {entry.id: entry for entry in self._join_requests.entries}
         self._connect(

@@ -116,6 +116,7 @@ class BrokerProcess:
         if self.identity.is_formed:
             return
         async with trio.open_nursery() as nursery:
+            # A new node first waits for a while to hear from its peers, and only then agrees to form a new cluster.
             nursery.start_soon(self._allow_new_cluster_after_delay)
             await self._reject_clients_until(peers, peers.wait_until_formed, lambda: self.identity.bootstrap_obstacle)
             nursery.cancel_scope.cancel()
@@ -271,6 +272,7 @@ class BrokerProcess:
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)
             stack.callback(broker.replica.scan.close)
+            # Exclude the objects created so far from garbage collection, which shortens its pauses.
             freeze_garbage()
             self._log_start(broker)
             self.broker = broker
@@ -347,6 +349,7 @@ class BrokerProcess:
         self.systemd.unwatch()
         self.endpoints.routes.clear()
         self.endpoints.routes.update(bootstrap_routes(self.identity))
+        # API keys can no longer be validated, so use the rule that denies access whenever they are required.
         self.endpoints.visible_queues = self._visible_queues_without_broker
 
     def _visible_queues_without_broker(self, _key: object) -> QueueScope | None:
@@ -357,6 +360,9 @@ class BrokerProcess:
         return None if self.config.requires_api_keys else ALL_QUEUES
 
     def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
+        """Create the broker for this store and Raft node. ``peers`` is None on a single node, which has no cluster
+        secret and sends no messages to other nodes.
+        """
         cluster_id = self.identity.cluster_id
         assert cluster_id is not None
         send = send_nowhere if self.peers is None else self.peers.table.send

@@ -93,6 +93,11 @@ class Follower:
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Validate an append of the current term, and write its new entries to the journal.
 
+        The response is a rejection if the log lacks the preceding entry. Conflicting entries are truncated, but if a
+        disk sync is in progress, the message is deferred until it ends. An acknowledgement is sent immediately only if
+        it has news for the leader (newly synced entries, or a new heartbeat round for linearizable reads) or a
+        keepalive is due.
+
         Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
         sync.
 

@@ -185,7 +185,11 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send an empty append to each peer that needs one."""
+        """Send an empty append to each peer that needs one.
+
+        A peer needs one after a heartbeat interval without messages, shortly after the commit index has advanced, and
+        when a linearizable read is waiting for the peers to confirm this node's leadership (a new ``read_round``).
+        """
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -280,7 +284,11 @@ class Leader:
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Process an acknowledgement, and return whether there are now entries to commit or send."""
+        """Process an acknowledgement, and return whether there are now entries to commit or send.
+
+        The peer's match index advances. If flow control had paused the peer, sending resumes once its unacknowledged
+        data is below half of the limits.
+        """
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
@@ -558,7 +566,8 @@ class Leader:
     def missing_bytes(self) -> dict[str, int | None]:
         """Return how many bytes of snapshot and log each lagging peer still needs, by peer.
 
-        The value is None if the peer's snapshot transfer has not started, so that its size is unknown.
+        A peer is lagging if it needs a snapshot, or if it is not keeping up with the log (``caught_up_s`` is then
+        None). The value is None if the peer's snapshot transfer has not started, so that its size is unknown.
 
         Peers that have stopped responding are omitted. The timeout for that is generous, because a slow link can delay
         the responses of a peer that is still receiving data.

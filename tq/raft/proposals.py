@@ -42,6 +42,7 @@ class ProposalQueue:
 
     def add_membership(self, term: int, payload: bytes) -> tuple[int, int]:
         """Queue a membership entry, and return its future (term, index)."""
+        # This payload needs no prefix, so it is both the data that counts against the limits and the entry itself.
         return self._add(term, payload, payload)
 
     @property

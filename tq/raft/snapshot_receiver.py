@@ -80,4 +80,8 @@ class SnapshotReceiver:
 
 
 def _build_ack(part: SnapshotPart, offset: int, wall_ms: int, *, done: bool) -> SnapshotAck:
+    """Build the response to a snapshot part, which repeats the fields that identify the snapshot.
+
+    ``offset`` is the byte that the leader should send next, and ``done`` means that no more parts are needed.
+    """
     return SnapshotAck(part.term, wall_ms, part.index, part.snapshot_term, part.size, part.digest, offset, done)

@@ -142,6 +142,7 @@ class Connection:
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
+            # The server sets this callback to enforce its connection limit.
             self.admit()
         if self.is_crowded:  # Leave the remaining connections to clients that cannot use another node.
             reply = attrs.evolve(reply, features=[feature for feature in reply.features if feature != LEADER])
@@ -197,7 +198,12 @@ class Connection:
     def send_grants(
         self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
     ) -> None:
-        """Reply to a claim, and track its grants until the reply is written."""
+        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
+
+        The leases are tracked until the reply is written, so that they can be released if the connection closes first.
+
+        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
+        """
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.

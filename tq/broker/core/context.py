@@ -61,6 +61,9 @@ class NodeContext:
         return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
-        """Wake the loop that runs the Raft node, so that it handles new work without waiting for its next timer."""
+        """Wake the loop that runs the Raft node, so that it handles new work without waiting for its next timer.
+
+        The code that runs the loop installs the ``node.wake`` callback. Without that callback, this does nothing.
+        """
         if self.node.wake is not None:
             self.node.wake()

@@ -112,6 +112,10 @@ class Router:
 
     @property
     def leader_state(self) -> LeaderState:
+        """The state of leadership as this node sees it, which decides whether requests are handled, held or forwarded.
+
+        For ``HOLD_MS`` after the leader is lost or becomes unreachable, an election is assumed to be in progress.
+        """
         if self.is_serving:
             return LeaderState.SERVING
         if self.is_removed:

@@ -195,6 +195,7 @@ class AdminHandlers:
                     tasks[state] += count_in_state(queue, state)
             fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
         fields["tasks_blocked"] = sum([queue.get("blocked", 0) for queue in summary.rows if queue["name"] in visible])
+        # `send_items` fills the reply's empty list with the already encoded rows.
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
     @handles(m.ClusterStatus)
@@ -274,7 +275,11 @@ class AdminHandlers:
         begin: Callable[[ResultCallback], None],
         respond: ResultCallback,
     ) -> None:
-        """Record a change in the audit log, then ``begin`` it. A rejection is recorded before it is sent."""
+        """Record a cluster change in the audit log as ``action`` with the details ``facts``, and then make the change.
+
+        ``begin`` starts the change and passes its result to a callback. The result goes to the client through
+        ``respond``. If the result is an error, the rejection is first added to the audit log too.
+        """
 
         def done(result: object, index: int = 0) -> None:
             if isinstance(result, TqError):

@@ -169,6 +169,10 @@ class KeyValueHandlers:
                 del self._waiters_by_key[key]
 
     def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
+        """Send the values of the requested keys, reading them in chunks so that other clients are served in between.
+
+        With ``skip_limit``, the read is not rejected even if too many large responses are in progress.
+        """
         self._replica.chunked_replies.reply(
             requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )

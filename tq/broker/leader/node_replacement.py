@@ -88,6 +88,7 @@ class NodeReplacement:
         be committed too. Both may be committed already, so this also checks immediately.
         """
         self._waiting.append((name, incarnation, index, done))
+        # Run the Raft node's loop, which replicates the entry.
         self._wake()
         self.run_once()
 

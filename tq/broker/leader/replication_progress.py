@@ -109,6 +109,7 @@ class ReplicationProgress:
         journal = self._node.journal
         grown_bytes, self._sampled_index = journal.bytes_after(self._sampled_index), journal.durable_index
         missing_by_peer = self._node.missing_bytes()
+        # Start tracking the followers that have fallen behind, and forget those that have caught up.
         self._followers = {peer: self._followers.get(peer) or FollowerProgress() for peer in missing_by_peer}
         for peer, missing_bytes in missing_by_peer.items():
             self._followers[peer].add_sample(missing_bytes, grown_bytes, now_ms)

@@ -275,6 +275,7 @@ def _restore(
             "clock, and run this command again"
         )
     with ExitStack() as undo:
+        # `begin` overwrites the file that identifies the node and its cluster, so save its content for the undo.
         old_identity = checksummed_file.read(disk, bootstrap.FILE_NAME)
         begin(disk, random, node_id)
         undo.callback(_abandon, disk, old_identity)

@@ -108,6 +108,11 @@ class BackupManager:
     # ---- internals --------------------------------------------------------------------------------
 
     def _create(self, index: int, *, includes_members: bool) -> Backup:
+        """Register a new backup that must include the log up to ``index``. Raise Backpressure if too many are in
+        progress.
+
+        ``includes_members`` means that the client also wants the list of the cluster's members.
+        """
         # The backups of interrupted commands must not block the next attempt.
         orphan = next((backup for backup in self._backups.values() if backup.reader is None), None)
         if len(self._backups) >= limits.BACKUPS_MAX and orphan is not None:

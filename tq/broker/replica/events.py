@@ -111,6 +111,7 @@ class EntryEvents:
 
 
 def _fences(run: EventRun) -> Any:
+    """Return the fencing tokens of a series of similar events (a *run*), or endless zeros if it stores none."""
     return repeat(0) if run.fences is None else run.fences
 
 
@@ -296,10 +297,13 @@ class EventStream:
     def _send(
         self, subscription: Subscription, batch: EntryEvents, frame_cache: FrameCache, rows: list[Row] | None = None
     ) -> int:
-        """Send one entry's events to one subscription, and return the cost in the units of ``CHUNK_COST``.
+        """Send one log entry's events to one subscription, skipping those that it has already seen or filters out.
 
-        ``rows`` are the events of the subscription's task, or None if it follows all tasks.
+        ``rows`` are the events of the subscription's task, or None if it follows all tasks. ``frame_cache`` shares the
+        encoded frames among subscribers with the same queues and filter. A subscriber with too much unread output is
+        unsubscribed. Return an estimate of the work done, where one unit is the cost of sending to one subscriber.
         """
+        # The last event that the subscriber has: its log index, and its position (ordinal) within that entry.
         index, ordinal = subscription.after
         if batch.index < index or (subscription.requester, subscription.rid) not in self._subscriptions:
             return 0

@@ -70,5 +70,6 @@ class LogTime:
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
+        # Each offset is how far another voter's clock is ahead of this node's. The 0 stands for this node.
         offsets_ms = sorted([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offsets_ms[(len(offsets_ms) - 1) // 2]  # The lower of two medians.

@@ -158,7 +158,12 @@ class PubSub:
         del self._publish_queues[requester]
 
     def _publish(self, items: Sequence[PubSubMessage]) -> Generator[None, None, int]:
-        """Deliver messages to their subscribers, and return the number of deliveries."""
+        """Deliver ``[topic, key, data]`` messages to their subscribers, yielding regularly so that other work can run.
+
+        A subscription matches a message's topic with either the same key or the key None. Each subscriber receives all
+        its matching messages together, in their original order and without duplicates. Return the number of messages
+        delivered, summed over all subscribers.
+        """
         positions_by_topic: dict[Topic, list[int]] = {}
         for position, (topic, key, _data) in enumerate(items):
             for matching_key in (key, None):

@@ -156,7 +156,8 @@ class Replica:
                 )
                 requester.send_error(rid, timeout_error)
 
-        # The wait has the same time limit as a worker's long poll for tasks.
+        # The wait has the same time limit as a worker's long poll for tasks. ``wait_for_index`` returns a function that
+        # cancels the wait, which is stored under the request's ID (``rid``).
         requester.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
 
     def on_state_replaced(self) -> None:

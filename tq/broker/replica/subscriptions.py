@@ -77,6 +77,8 @@ class SubscriptionHandlers:
         # New events start after the last event (``ORDINAL_MAX``) of the last committed entry.
         if start_after is None and committed_index > applied_index:
             start_after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.
+        # ``message.only`` is the client's event filter. ``is_complete`` is False if requested events are no longer
+        # buffered.
         is_complete = self._events.subscribe(
             requester, message.rid, message.id, start_after, EventFilter.from_row(message.only)
         )

@@ -152,6 +152,7 @@ class TaskStreams:
         while self._size > limits.STREAMS_TOTAL_BYTES_MAX:
             self._drop_oldest()
         if self._expiry is None:
+            # No timer for dropping idle buffers is running yet, so start it.
             self._expire()
 
     def _drop_oldest(self) -> None:

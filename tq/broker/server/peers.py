@@ -236,6 +236,11 @@ class PeerNetwork:
         self._identity_event = trio.Event()
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
+        """Pass a message from the peer ``ident`` to ``_member``, which routes it to this node's Raft node or broker.
+
+        ``_member`` is None until this node runs as a member of a cluster. Until then, the message goes to the component
+        that asks to join one.
+        """
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
         else:

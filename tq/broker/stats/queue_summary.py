@@ -111,6 +111,12 @@ class QueueSummaryCache:
         return self._summary
 
     def _is_stale(self, min_index: int) -> bool:
+        """Return whether the cached summary must be refreshed before it is returned to a caller.
+
+        It must be refreshed if it may not reflect the log entry ``min_index``, or if it is at least ``CACHE_MS`` old. A
+        younger summary is also refreshed if entries were applied since, provided that few queues have changed, because
+        the refresh is then cheap.
+        """
         summary = self._summary
         if summary.start_index < min_index or self._clock.monotonic_ms() - summary.created_ms >= CACHE_MS:
             return True

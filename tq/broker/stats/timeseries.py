@@ -253,7 +253,8 @@ class TimeSeries:
         current_step = resolution.current_step
         if current_step is None:
             return {}
-        # The current step is unfinished, so add up the steps before it.
+        # The counts are kept per ten-second time step, in a ring buffer for each queue. The current step is unfinished,
+        # so add up the steps before it. A step's slot has one value for each series.
         offsets = [resolution.slot_offset(step) for step in range(current_step - LAST_MINUTE_STEPS, current_step)]
         reported_series = [SERIES.index(name) for name in ("submitted", "completed", "failed")]
         return {

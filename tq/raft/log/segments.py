@@ -119,6 +119,7 @@ def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> 
     """Durably create an empty segment file for the entries that follow entry ``base_index`` of term ``base_term``."""
     header = SegmentHeader(base_index, base_term, random.bytes(SALT_BYTES))
     path = segment_path(base_index)
+    # There are no records yet, so the array of record offsets is empty and the data ends after the header.
     return Segment(path, create_segment(disk, path, header.encode()), header, array("I"), HEADER_BYTES)
 
 

@@ -357,7 +357,15 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """Why this node will not form a new cluster, or None if it only has to wait for its peers."""
+        """A message that explains why this node will not form a new cluster, or None if it only has to wait for its
+        peers.
+
+        There are two obstacles. A member of an existing cluster may have connected to this node, in which case forming
+        would create a second cluster. Or the setting ``cluster.bootstrap`` may be false.
+
+        A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
+        ignores connections that were made before this process started.
+        """
         record, known_member = self._record, self._other_clusters.known_member
         if record.cluster_id is not None:
             return None
@@ -450,7 +458,11 @@ class Identity:
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        While a new cluster is forming, this also advances the bootstrap.
+        A member must have the right cluster id and data directory id (``incarnation``), and must not run on an older
+        copy of that directory.
+
+        While a new cluster is forming, this method also advances that process. It first collects each configured peer's
+        directory id, from which the cluster id is computed. It then records which peers report the same cluster id.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
@@ -496,7 +508,12 @@ class Identity:
         return self._record.is_restored or bool(self._restored_log_starts)
 
     def _record_cluster(self, ident: Ident) -> None:
-        """Store any evidence in a peer's identity that another cluster exists."""
+        """Store any evidence in a peer's identity that another cluster exists.
+
+        If this node is already in a cluster, it records whether the peer belongs to a different cluster. If this node
+        is not in a cluster yet, it stores the peer's node id and cluster id on disk. That record keeps this node from
+        creating a second cluster by mistake, even after a restart.
+        """
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))

@@ -159,6 +159,7 @@ class PeerConnection:
         # Any data shows that the peer is alive, so it counts as the response to an outstanding ping.
         self._ping_sent_ms = None
         try:
+            # ``_handshake`` becomes None once authentication has finished. Only the bytes after it are frames.
             if self._handshake is not None:
                 data = self._feed_handshake(self._handshake, data)
                 if self._handshake is not None:
@@ -249,7 +250,12 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Process the frames in ``data``, and return the (channel, message) pairs for the node."""
+        """Process the frames in ``data``, and return the (channel, message) pairs for the node.
+
+        The peer's first frame must be its identity (IDENT), and BYE closes the connection. A WHOLE frame holds a
+        complete message. One kind of message is handled here instead of being returned: the peer's rollback tokens,
+        which reveal whether it runs on an older copy of its data directory.
+        """
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:

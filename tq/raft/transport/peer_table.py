@@ -322,6 +322,7 @@ class PeerTable:
         # Skip this if a newer connection from the same node has already replaced this one.
         if peer is not None and self._inbound.get(peer.node_id) is connection:
             del self._inbound[peer.node_id]
+            # If the peer's address also refuses connections, report that its process has exited.
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
@@ -360,6 +361,7 @@ class PeerTable:
         if rejection is None:
             self.rejections.on_accepted(ident)
         else:
+            # The last argument is when another connected broker with the same node ID last sent data, or None.
             self.rejections.on_rejected(ident, rejection.message, self._get_duplicate_activity_ms(ident))
         return rejection
 

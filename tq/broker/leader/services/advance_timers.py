@@ -85,6 +85,8 @@ class TimerService:
         """
         command = Advance(int(kind), _slice_size(kind), self._random.below(1 << 32))
         try:
+            # After the command come its cost in operations, its approximate size in bytes, and the callback for its
+            # result.
             self._propose(
                 command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )

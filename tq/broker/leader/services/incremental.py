@@ -54,6 +54,8 @@ class IncrementalService:
         if command is None:
             return
         try:
+            # `_operations` and `COMMAND_BYTES` estimate the slice's work and size, which limit what shares its log
+            # entry.
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
         except (Backpressure, NotLeader):
             return  # The next tick tries again.

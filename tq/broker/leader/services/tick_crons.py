@@ -72,6 +72,7 @@ class CronService:
                 )
                 continue
             try:
+                # The second and third arguments estimate how many tasks the command changes, and its size in bytes.
                 self._propose(
                     command, OPERATIONS, COMMAND_BYTES + len(schedule.plan.task), self._make_callback(command)
                 )
@@ -89,6 +90,12 @@ class CronService:
         return max(0, self._first_due_ms - self._replica.log_time.now_ms())
 
     def _make_callback(self, command: CronTick | CronMove) -> Callable[[object, int], None]:
+        """Return the function to call when a schedule's command has been applied.
+
+        The command either submits a run (``CronTick``) or skips missed runs (``CronMove``). The function logs skipped
+        and rejected runs. Once no command is in flight, it looks for further schedules that are due.
+        """
+
         def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
             if result == MOVED and isinstance(command, CronMove):
