@@ -50,7 +50,7 @@ class Candidate:
         self._membership = membership
         self._elections = elections
         self._syncobj = syncobj
-        self._known_leader = known_leader  # Returns the other node that is the current term's leader, or None.
+        self._known_leader = known_leader
         self._send = send
         self._unsynced_votes = UnsyncedVotes(node_id, journal)
 

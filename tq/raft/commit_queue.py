@@ -48,7 +48,7 @@ class CommitQueue:
         self, journal: Journal, incoming: IncomingSnapshot, applied_index: int, check: Callable[[], None]
     ) -> None:
         self.commit_index = min(journal.commit_index, journal.durable_index)
-        self.delivered_index = applied_index  # The last entry that the state machine has received.
+        self.delivered_index = applied_index
         self._journal = journal
         self._incoming = incoming
         self._check_healthy = check  # Raises if the node has failed.

@@ -133,10 +133,10 @@ class PassRunner:
         on_reads: Callable[[list[ReadResult]], None],
     ) -> None:
         self._node = node
-        self._before_turn = before_turn  # Called at the start of each iteration. It may propose entries.
+        self._before_turn = before_turn
         self._on_committed = on_committed
-        self._on_role = on_role  # Called with True on becoming the leader, and with False on losing leadership.
-        self._on_reads = on_reads  # Receives the results of linearizable reads.
+        self._on_role = on_role
+        self._on_reads = on_reads
         # The term for which ``on_role(True)`` was called, or 0 if this node is not the leader.
         self._reported_leader_term = 0
 

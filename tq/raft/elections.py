@@ -68,9 +68,9 @@ class ElectionState:
         self._fast_failover_end_s = float("-inf")
         self._fast_failover_interval_s = 0.0  # The time between two campaigns of this node during a fast failover.
         self._timeout_s = 0.0  # The current random election timeout.
-        self.round = 0  # The number of the latest PreVote round.
-        self.started_count = 0  # How many elections this node has started.
-        self.deadline_s = 0.0  # When the election timer expires.
+        self.round = 0
+        self.started_count = 0
+        self.deadline_s = 0.0
         self.sync_s = 0.0
         self.restart_timer(now_s)
 

@@ -40,9 +40,9 @@ class Follower:
     def _reset(self, commit_index: int) -> None:
         """Reset the state for a new leader."""
         self.match_index = commit_index  # This log is known to equal the leader's up to this index.
-        self.leader_commit = commit_index  # The highest commit index that the leader has sent.
+        self.leader_commit = commit_index
         self.first_leader_commit: int | None = None
-        self.deferred_append: Append | None = None  # A conflicting append that waits for a disk sync to end.
+        self.deferred_append: Append | None = None
         self._last_response_s = float("-inf")
         self._read_round = 0  # The leader's latest heartbeat round for linearizable reads. Responses echo it.
         self._append_sequence = 0  # The number of the latest accepted append. Acknowledgements echo it.

@@ -23,7 +23,7 @@ class ProposalQueue:
     """
 
     def __init__(self, journal: Journal) -> None:
-        self.queued: list[bytes] = []  # The payloads that are not in the log yet.
+        self.queued: list[bytes] = []
         self._journal = journal
         self._uncommitted: deque[tuple[int, int]] = deque()  # (index, bytes) of each queued or uncommitted proposal
         self._uncommitted_bytes = 0

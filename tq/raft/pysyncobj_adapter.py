@@ -126,8 +126,8 @@ class SyncObjAdapter:
         self.outbox: list[tuple[str, dict[str, Any]]] = []
         self._node_id = node_id
         self._journal = journal
-        self._fallback_s = fallback_s  # A leader steps down after this long without responses from a majority.
-        self._on_append = on_append  # Called when PySyncObj sends entries to a peer.
+        self._fallback_s = fallback_s
+        self._on_append = on_append
         self._syncobj: Any = None
         # PySyncObj reads its clock a dozen times in each tick. This reads the attribute without running Python code.
         self._clock = partial(getattr, self, "_library_time_s")

@@ -122,10 +122,10 @@ class JoinClient:
         self._config = config
         self._identity = identity
         self._table = table
-        self._connect = connect  # Replaces the list of nodes that this node connects to.
+        self._connect = connect
         # Members that have announced their address but are not in ``cluster.peers``, oldest first.
         self._unlisted_peers: dict[str, PeerEntry] = {}
-        self.leader_address: str | None = None  # The leader's client address, once a response has included it.
+        self.leader_address: str | None = None
 
     def send_join_request(self) -> None:
         ident = self._identity.build_ident()

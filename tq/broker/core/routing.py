@@ -73,7 +73,7 @@ class Router:
     """
 
     def __init__(self, config: Config, node: Node, clock: Clock) -> None:
-        self.is_serving = False  # This node is the leader, and has applied all entries of earlier terms.
+        self.is_serving = False
         self.reachable: set[str] = set()
         self.address_book = AddressBook(config, node)
         self._config = config

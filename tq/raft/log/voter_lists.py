@@ -197,7 +197,7 @@ class MembershipHistory:
     def __init__(self, disk: Disk, stored: MembershipList | None, entries: list[MembershipList]) -> None:
         self._disk = disk
         self._stored = stored  # The list in the members file, which outlives log compaction.
-        self._entries = entries  # The lists that are still in the log, oldest first.
+        self._entries = entries
         self.known_ids = {
             name for membership in [stored, *entries] if membership is not None for name in membership.member_ids
         }

@@ -226,11 +226,11 @@ class Identity:
         self.check_incarnation: Callable[[str, bytes, int], str | None] | None = None
         self.is_member: Callable[[str], bool] | None = None
         self.is_peer_removed: Callable[[str, int], bool] | None = None
-        self.on_change: Callable[[], None] | None = None  # Called when the identity that peers see has changed.
+        self.on_change: Callable[[], None] | None = None
         self.on_conflict_change: Callable[[], None] | None = None
         # A rebuild has left this node's old files in a ``lost-N`` subdirectory.
         self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))
-        self.was_added = False  # This node was added to a cluster since the process started.
+        self.was_added = False
         self._record = record
         # Detects a peer that runs on an older copy of its data directory. A single node needs none.
         self.rollback_detector = (

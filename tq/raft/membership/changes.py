@@ -103,7 +103,7 @@ class Membership:
             id: MemberRecord(incarnation, index=0) for id, incarnation in (initial_members or {}).items()
         }
         self._current_list = journal.membership.current  # The latest list in the log, even if it is uncommitted.
-        self.is_removed = False  # The leader has notified this node of its removal.
+        self.is_removed = False
         self.on_removed: Callable[[], None] = _do_nothing
         self.on_change: Callable[[], None] = _do_nothing
         self._derive_state()

@@ -114,7 +114,7 @@ class PeerTable:
     ) -> None:
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
-        self.rejections = RejectedPeers(clock)  # The nodes that this node currently rejects.
+        self.rejections = RejectedPeers(clock)
         self._get_ident = get_ident
         self._inbound_rejection: Rejection | None = None
         self._secret = secret
