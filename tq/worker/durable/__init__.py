@@ -1,4 +1,4 @@
-"""Records and replays the steps of durable tasks.
+"""Records and replays the steps of durable tasks. Start with ``step_log.py``.
 
 A process that only submits tasks imports ``Context``, but does not need the replay engine. Modules that ``App`` imports
 therefore reach the engine through this package's attributes, as in ``durable.step_log.StepLog``, which load it on first

@@ -44,10 +44,7 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
 
 
 async def await_until(step_log: StepLog, condition: Condition) -> None:
-    """Wait on trio or asyncio until the condition holds.
-
-    The condition is checked again whenever a step ends or a batch of step records is acknowledged.
-    """
+    """Wait on trio or asyncio until the condition holds."""
     if condition():
         return
     event, post = create_loop_event()
@@ -63,22 +60,14 @@ async def await_until(step_log: StepLog, condition: Condition) -> None:
 
 
 def load_history(step_log: StepLog) -> None:
-    """Load the task's complete step history before its function starts, and block until that is done.
-
-    The first page of the history arrived together with the task. Any further pages are fetched from the broker.
-    """
-    # Decode that first page. ``cursor`` then points to the next page, or is None.
+    """Decode the page of history that arrived with the task, and fetch any further pages from the broker."""
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*fetch_page(step_log.context, step_log.cursor, is_step_log=True))
 
 
 async def aload_history(step_log: StepLog) -> None:
-    """Load the task's complete step history before its function starts, without blocking the event loop.
-
-    The first page of the history arrived together with the task. Any further pages are fetched from the broker.
-    """
-    # Decode that first page. ``cursor`` then points to the next page, or is None.
+    """Load the task's complete step history before its function starts, without blocking the event loop."""
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -92,7 +81,6 @@ def flush(step_log: StepLog) -> None:
 
 
 async def aflush(step_log: StepLog) -> None:
-    """Wait until the broker has stored all queued step records. If it cannot store them, raise that error."""
     await await_until(step_log, step_log.writer.is_flushed)
     if step_log.writer.failure is not None:
         raise step_log.writer.failure
@@ -111,10 +99,6 @@ def finish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutco
 
 
 async def afinish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
-    """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome.
-
-    First waits for the steps that are still running, and for their records to be stored.
-    """
     _close(step_log, outcome)
     await await_until(step_log, step_log.is_idle)
     _record_end(context, step_log, outcome)
@@ -159,7 +143,6 @@ def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutc
     kind, body = outcome
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
-    # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
     if not step_log.is_dry_run:
@@ -167,7 +150,6 @@ def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutc
             warn_replaced_step(context, name, new_name)
     if step_log.values is not None and not context.cancelled:
         step_log.record_deferred_values()
-    # ``is_stopping`` means that the task is being suspended or paused, so its function did not run to its end.
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     if kind == CONTINUE and not step_log.is_stopping and (request := context.continue_request) and request.passed_ids:
         step_log.append_if_room(handover_record.encode(request.passed_ids))  # The broker reads only the last record.
@@ -182,11 +164,7 @@ def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutc
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
-    """Return the outcome to report to the broker after a task that uses steps has run.
-
-    This is normally the function's own ``outcome``, with two exceptions. If the step history could not be stored, that
-    error is reported. If the task was suspended, or its code no longer matches its history, WAIT or PAUSE is reported.
-    """
+    """Return the function's own outcome, unless its history could not be stored or tq has stopped the task."""
     if step_log.writer.failure is not None:
         # ``Stopped`` means that the worker has stopped this attempt, which is not a failure of the task.
         outcome = (

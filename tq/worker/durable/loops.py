@@ -106,13 +106,10 @@ class _AsyncioLoop:
         return running_loop() is self._loop
 
     def is_alone(self) -> bool:
-        """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
         if not self._shows_ready:
             return False
         context = self._context
         for variables in ready_variables(self._loop):
-            # A callback's context variables show which attempt it belongs to. Callbacks inside a step's body are
-            # ignored, because a replay does not run that body.
             if variables.get(CURRENT_CONTEXT) is context and variables.get(CURRENT_STEP) is None:
                 return False
         return True
@@ -122,24 +119,16 @@ class _AsyncioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
-        """Call ``callback`` once no coroutine of the function is ready, or after a limited number of iterations."""
         iterations = BUSY_TURNS_MAX if self._shows_ready else OPAQUE_TURNS
         self._loop.call_soon(self._check, callback, iterations, context=self._variables)
 
     def _check(self, callback: Callback, iterations_left: int) -> None:
-        """Call ``callback`` if none of the function's coroutines is ready to run, or else check again in the next
-        iteration.
-
-        A coroutine may never block, so ``callback`` is called anyway once ``iterations_left`` is used up.
-        """
-        # ``is_alone`` is true if no coroutine of the function is waiting in the loop's queue of ready callbacks.
         if iterations_left <= 1 or self.is_alone():
             callback()
         else:
             self._loop.call_soon(self._check, callback, iterations_left - 1, context=self._variables)
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
-        """Call ``callback`` after a delay. This replaces the previous timer."""
         # Closing only cancels the previous timer.
         self.close()
         self._timer = self._loop.call_later(seconds, callback, context=self._variables)
@@ -206,16 +195,12 @@ class _TrioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
-        """Call ``callback`` from a background trio task, once none of the function's trio tasks is ready to run."""
-        # ``_watch`` starts tracking the ready tasks if necessary, and returns whether it has only just done so.
         self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
 
     def _watch(self) -> bool:
-        """Start tracking which of this function's trio tasks are ready to run. Return False if they are tracked
-        already.
+        """Start tracking this function's ready tasks, and return False if they are tracked already.
 
-        The tracking uses an instrument, which is an object that trio notifies whenever it schedules or runs a task. All
-        task functions on one event loop share the instrument.
+        All task functions on one event loop share the instrument.
         """
         if self._instrument is not None:
             return False
@@ -228,12 +213,7 @@ class _TrioLoop:
         return True
 
     async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
-        """Let other trio tasks run until none of this function's tasks is ready, and then call ``callback``.
-
-        ``_instrument`` tracks the ready tasks, and ``is_newly_watched`` means that it has only just started to do so.
-        The wait also ends if ``close`` has stopped the tracking. A task may never block, so the number of loop
-        iterations is limited too.
-        """
+        """Let other trio tasks run until none of this function's tasks is ready, and then call ``callback``."""
         if is_newly_watched:  # The instrument has missed the tasks that were already ready, so let them run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):
@@ -243,8 +223,6 @@ class _TrioLoop:
         callback()
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
-        """Call ``callback`` after a delay, from a trio system task. This cancels the previous timer."""
-
         async def wait(scope: Any) -> None:
             with scope:
                 await self._trio.sleep(seconds)

@@ -70,11 +70,6 @@ class Matcher:
     """Pairs the steps, sleeps and waits of one replay with the history entries of one attempt."""
 
     def __init__(self, history: History, attempt_history: AttemptHistory) -> None:
-        """Index the history entries of one attempt. An entry holds the records of one step, sleep or wait.
-
-        ``attempt_history`` has two kinds. A replay must make the call of each *required* entry. The *reusable* entries
-        are from failed attempts, and a replay may use their results but does not have to.
-        """
         self._history = history
         self._attempt_history = attempt_history
         # Every entry that a call can match, by key.
@@ -120,8 +115,6 @@ class Matcher:
         entry = self._entries.get(key)
         if entry is not None:
             self._matched.add(key)
-            # The entry is in at most one of these: the entries that the replay must still match, and those that it may
-            # reuse.
             self.unmatched.pop(key, None)
             self.unused_reusable.pop(key, None)
         return entry
@@ -161,10 +154,9 @@ class Matcher:
     # ---- Looser matches ------------------------------------------------------------------------------
 
     def match_same_place(self, call: Call) -> bool:
-        """Match the call to an unused entry that was recorded at the same place in the code with other arguments.
+        """Match the call to an unused entry that passes its ``same_place`` test, and return whether there was one.
 
-        An example is a sleep whose duration has changed. ``call.same_place`` is a predicate that recognizes such a
-        record, or None if this kind of call must match exactly. Return whether an entry was found.
+        An example is a sleep whose duration has changed. A call without that test must match exactly.
         """
         if call.same_place is None or call.entry is not None:
             return False
@@ -231,7 +223,6 @@ class Matcher:
                     call.resolution = permission_row
                     history.use_run_permission(permission_row)
                     return call
-            # `assigned_calls` maps an entry's row number to the name of the call that is to receive its outcome.
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
             # A submission's compensations are stored before the submission itself, so the task pauses at one of them.
             assigned = self._entries.get(entry.step.part_of, entry)
@@ -259,11 +250,9 @@ class Matcher:
 
     @property
     def first_uncalled_order(self) -> float:
-        """The position, in the order in which outcomes were recorded, of the first outcome whose call has not been
-        replayed.
+        """The ``end_order`` of the first outcome whose call has not been replayed, or infinity if there is none.
 
-        The value is infinity if there is no such outcome. A replay returns outcomes in the recorded order, so later
-        outcomes have to wait for this one.
+        A replay returns outcomes in the recorded order, so later outcomes have to wait for this one.
         """
         orders = self._orders
         while orders:
@@ -274,10 +263,7 @@ class Matcher:
         return math.inf
 
     def unused_records(self) -> list[StepRecord]:
-        """Return the records that this replay should have used but has not.
-
-        Records of cancelled calls, and records that an operator has skipped, are not expected to be used.
-        """
+        """Return the records that this replay should have used but has not."""
         return [
             entry.step
             for key, entry in self._attempt_history.required.items()
@@ -304,7 +290,6 @@ class Matcher:
         # Nothing resembles a call that is already matched, or that failed earlier and is now meant to run again.
         if call.entry is not None or call.key in self._attempt_history.retried:
             return None
-        # `call.after` is the key of the step that precedes the call.
         candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
         for entry in candidates:
             if entry is not None and entry.first_record.name == call.name and entry.step.key in self.unused_reusable:
@@ -339,7 +324,6 @@ class Matcher:
 
     @cached_property
     def _bare_results(self) -> list[Entry]:
-        """The entries of the steps that have no arguments (*bare* steps) and that completed in a failed attempt."""
         return [
             entry
             for entry in self._attempt_history.reusable.values()
@@ -366,8 +350,5 @@ def _can_continue(call: Call, entry: Entry) -> bool:
 
 
 def _is_same_call(call: Call, record: StepRecord) -> bool:
-    """Return whether a call equals the recorded one of the same name, apart from the step that precedes it.
-
-    The two are equal if neither has arguments (``is_bare``). Otherwise the call's own test, ``same_call``, decides.
-    """
+    """Return whether a call equals the recorded one of the same name, apart from the step that precedes it."""
     return (call.is_bare and record.is_bare) or (call.same_call is not None and call.same_call(record))

@@ -40,8 +40,7 @@ class PendingErrors:
     """The errors that the task function has not handled yet, oldest first. Use it only under the step log's lock."""
 
     def __init__(self) -> None:
-        # The index keys (clues) of each error, and the errors under each key. A key is a coroutine, thread, nursery or
-        # stack frame through which the error can reach other code.
+        # The clues of each error, and the errors under each clue.
         self._clues: dict[PendingError, set[Hashable]] = {}
         self._by_clue: dict[Hashable, set[PendingError]] = {}
         # The traceback that each error from asyncio or a thread had when it was last indexed.
@@ -56,20 +55,13 @@ class PendingErrors:
         self._snapshots_by_waiter: defaultdict[Any, set[frozenset[Any]]] = defaultdict(set)
 
     def __len__(self) -> int:
-        """Return the number of unhandled errors. ``_clues`` has one item for each, with the error as its key."""
         return len(self._clues)
 
     def __iter__(self) -> Iterator[PendingError]:
-        """Iterate over the unhandled errors, oldest first. They are the keys of ``_clues``."""
         return iter(self._clues)
 
     def append(self, pending: PendingError) -> None:
-        """Add an error, and index it under each place through which it can reach other code.
-
-        On trio, those places are the failed task and its enclosing nurseries. Otherwise, they are the asyncio task or
-        thread that failed (its branch), that branch's ancestors, the tasks that await it, and the frames in the
-        traceback. The key ``(_BELOW, ancestor)`` means that the error may propagate up to that ancestor.
-        """
+        """Add an error, and index it under each place through which it can reach other code."""
         self._clues[pending] = set()
         task = pending.branch.task
         if hasattr(task, "parent_nursery"):  # Only trio tasks have this attribute.
@@ -90,7 +82,6 @@ class PendingErrors:
         self._list_by_traceback(pending)
 
     def remove(self, pending: PendingError) -> None:
-        """Remove a handled error from every index key (clue) under which it is listed."""
         self._tracebacks.pop(pending, None)
         for clue in self._clues.pop(pending):
             self._by_clue[clue].remove(pending)
@@ -119,9 +110,6 @@ class PendingErrors:
         return list(self) if any(pending.is_cancelled for pending in seen) else seen
 
     def _list_under(self, pending: PendingError, clue: Hashable) -> None:
-        """Index an error under the key ``clue``, and note that key for the error, so that the error can be removed
-        later.
-        """
         self._clues[pending].add(clue)
         self._by_clue.setdefault(clue, set()).add(pending)
 
@@ -149,7 +137,6 @@ class PendingErrors:
         errors that were raised before it started, and errors from trio nurseries that have exited. Keys that no longer
         have errors are discarded on the way.
         """
-        # The errors of the caller's descendants are listed under this key.
         yield _BELOW, branch
         yield from ancestry(branch)
         # The caller's stack frames are searched only until the caller has called its first step.
@@ -179,7 +166,6 @@ class PendingErrors:
 
 
 def _trio_ancestry(task: Any) -> Iterator[Any]:
-    """Yield a trio task and then the tasks above it in trio's task tree."""
     while task is not None:
         yield task
         task = None if task.parent_nursery is None else task.parent_nursery.parent_task

@@ -24,18 +24,13 @@ CHECK: Final[ContextVar[Sequencer | None]] = ContextVar("tq_check", default=None
 
 
 def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
-    """Before a retry, verify that a ``def`` task function still makes the calls of its failed attempts.
+    """Replay a ``def`` task function against each failed attempt whose results have not all been reused.
 
-    Otherwise, changed code could miss a result that such an attempt stored, and repeat the step. The function is
-    replayed once for each failed attempt with results that have not been reused. Each replay starts no new work. Raises
+    Otherwise, changed code could miss such a result and repeat the step. The replays start no new work. Raises
     ``Stopped`` if the code no longer matches, which pauses the task.
     """
 
     def run(sequencer: Sequencer) -> None:
-        """Replay the function once, with ``sequencer`` ordering its steps. The task is paused if it omits a recorded
-        call.
-        """
-        # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
             # This pauses the task if the function ends before it has made every recorded call.
@@ -52,21 +47,12 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
 
 async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
-    """Before a retry, verify that an ``async def`` task function still makes the calls of its failed attempts.
-
-    Otherwise, changed code could miss a result that such an attempt stored, and repeat the step. The function is
-    replayed once for each failed attempt with results that have not been reused. Each replay starts no new work, runs
-    in its own trio or asyncio task, and is cancelled once every record is matched. Raises ``Stopped`` if the code no
-    longer matches, which pauses the task.
-    """
+    """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay."""
 
     async def run(sequencer: Sequencer) -> None:
-        # Clear the context variables that track steps, so that the replay does not inherit them from the caller.
         enter_function()
-        # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
-            # This pauses the task if the function ends before it has made every recorded call.
             with step_log.checking_end():
                 await function()
         except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
@@ -84,16 +70,11 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
             task = library.ensure_future(run(sequencer))
             sequencer.on_stop = task.cancel
             await task
-        # Wait for any steps that the replay has left running, and then reset the replay state for the retry.
         await await_until(step_log, step_log.is_idle)
         _begin_retry(step_log)
 
 
 def _begin_retry(step_log: StepLog) -> None:
-    """Prepare for the real retry, after the function was replayed to verify its code against a failed attempt.
-
-    Raises ``Stopped`` if the task was paused, suspended or cancelled during that replay.
-    """
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
     step_log.begin_replay()
