@@ -40,7 +40,6 @@ def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
         waits = context.side_state.blocked_waits
         waits.append(wait)
         try:
-            # Each request gets a unique number. The channel calls `wait.resolve` when the broker has responded.
             channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
             wait.wait()
         finally:
@@ -79,7 +78,6 @@ def fetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = Fals
 
 
 async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     # The response can arrive on another thread. `post` runs a function on this event loop from there.
     event, post = create_loop_event()
@@ -92,7 +90,6 @@ async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool
         except RuntimeError:  # The event loop has closed, so nothing is waiting.
             return
 
-    # Each request gets a unique number. `is_step_log` selects the step history instead of the results.
     context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
     await event.wait()
     page = results[0]
@@ -102,14 +99,9 @@ async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool
 
 
 async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
-    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored.
-
-    Outside a worker there is no channel to a broker, and the checkpoint is only kept in memory.
-    """
     raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:
-        # The response can arrive on another thread. `post` runs a function on this event loop from there.
         event, post = create_loop_event()
         errors: list[TqError | None] = []
 
@@ -151,7 +143,6 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
 
 
 def _validate_checkpoint(data: bytes | None) -> bytes | None:
-    """Return the checkpoint as bytes, or raise if it has the wrong type or size, or if this process is a fork."""
     if forks.is_forked():
         raise InvalidState(
             "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."

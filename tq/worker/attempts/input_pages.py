@@ -26,7 +26,6 @@ def iter_pages(context: AttemptContext) -> Iterator[Rows]:
 
 
 async def aiter_pages(context: AttemptContext) -> AsyncIterator[Rows]:
-    """Yield all pages of dependency results without blocking the event loop. Fetched pages are not kept in memory."""
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
@@ -37,10 +36,6 @@ async def aiter_pages(context: AttemptContext) -> AsyncIterator[Rows]:
 
 
 def _require_rows(page: Page, context: AttemptContext) -> tuple[Rows, bytes | None]:
-    """Return the rows and the cursor of a fetched page of dependency results.
-
-    The broker sends None instead of rows if the attempt that asked for them has ended. ``StaleFence`` is then raised.
-    """
     rows, cursor = page
     if rows is None:
         raise StaleFence(
@@ -58,7 +53,6 @@ def fetch_all_inputs(context: AttemptContext) -> None:
 
 
 async def afetch_all_inputs(context: AttemptContext) -> None:
-    """Fetch the dependency results that did not arrive with the task, without blocking the event loop."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
         inputs.set_all_rows([row async for rows in aiter_pages(context) for row in rows])

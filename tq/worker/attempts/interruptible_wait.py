@@ -39,10 +39,7 @@ class InterruptibleWait:
     def wait(self, is_abandoned: Callable[[], bool] = lambda: False) -> None:
         """Block until ``resolve`` is called, and raise the error that it was given, if any.
 
-        To stop a cancelled handler, the worker raises the exception ``Stopped`` in the handler's thread. Python cannot
-        deliver that exception while the thread is blocked, so the worker also wakes this wait without a result. The
-        thread then polls for a while, which gives the exception a chance to arrive. If none arrives, the thread blocks
-        again. Once ``is_abandoned`` returns True, this method raises ``Stopped`` itself.
+        Once ``is_abandoned`` returns True, this method raises ``Stopped`` itself.
         """
         if not is_abandoned():
             self._event.wait()

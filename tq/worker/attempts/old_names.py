@@ -19,8 +19,6 @@ class _CurrentNames(Protocol):
 
 
 class OldContextNames:
-    """A mixin that keeps the undocumented names of release 0.3.0 working on ``Context``."""
-
     __slots__ = ()
 
     aside = renamed_attribute("aside", "side_state")
