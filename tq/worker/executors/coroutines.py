@@ -57,7 +57,6 @@ class TrioExecutor:
         track_trio_timeouts(nursery)
         self._queue: deque[RunningAttempt] = deque()
         self._initial_variables = copy_context()  # The context variables that each runner starts with.
-        # Set the variables that track durable steps to their initial values.
         self._initial_variables.run(enter_function)
         self._idle_runners: list[trio.lowlevel.Task] = []
         # A handler must not leave a cancel scope or nursery open. This counts, by task type, how often that was
@@ -67,7 +66,6 @@ class TrioExecutor:
         self._is_waking = False  # A runner has been woken and will check the queue.
 
     def start(self, attempt: RunningAttempt) -> None:
-        """Queue an attempt and wake a runner for it, unless a runner has already been woken and will find it."""
         self._queue.append(attempt)
         if not self._is_waking:
             self._wake_runner()
@@ -91,7 +89,6 @@ class TrioExecutor:
         """Do nothing, because the runners end with their nursery."""
 
     def _wake_runner(self) -> None:
-        """Wake an idle runner, or start a new one."""
         self._is_waking = True  # Cleared when the runner starts to read the queue.
         if self._idle_runners:
             trio.lowlevel.reschedule(self._idle_runners.pop())
@@ -128,8 +125,6 @@ class TrioExecutor:
             return trio.lowlevel.Abort.SUCCEEDED
 
         while True:
-            # `_is_waking` means that a runner was woken but has not looked at the queue yet. This one now does, so the
-            # next attempt may wake another.
             self._is_waking = False
             while queue:
                 can_continue = await self._run_batch(now_s)
@@ -141,13 +136,7 @@ class TrioExecutor:
             await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def _run_batch(self, now_s: Callable[[], float]) -> bool:
-        """Run queued attempts until the queue is empty or one of them is stopped.
-
-        Return whether this trio task can run further attempts. It cannot if a handler has set context variables,
-        because the next attempt would see them. If trio raises, the running attempt is finished before the error
-        propagates.
-        """
-        # `_run_in_scope` keeps the running attempt in this list, so that it is still known here after an exception.
+        """Call ``_run_in_scope``. If trio raises, finish the running attempt before the error propagates."""
         current: list[RunningAttempt | None] = [None]
         try:
             return await self._run_in_scope(now_s, current)

@@ -123,11 +123,6 @@ class HandlerThread(threading.Thread):
         self._is_interrupted = False
 
     def run(self) -> None:
-        """Run attempts from the inbox until it yields None.
-
-        When an attempt ends, the worker may already have prefetched another one (``successor``) to take its slot. If
-        that attempt also needs a thread, this thread runs it directly, which saves a round trip through the event loop.
-        """
         attempt = self.inbox.get()
         while attempt is not None:
             outcome = STOPPED_OUTCOME
@@ -155,10 +150,7 @@ class HandlerThread(threading.Thread):
                 attempt = self.inbox.get()
 
     def _enter_handler(self, attempt: RunningAttempt) -> bool:
-        """Allow the worker to interrupt this thread with ``Stopped``, because the attempt's handler is about to run.
-
-        Return False instead if the attempt has already been cancelled, in which case the handler must not run.
-        """
+        """Enter the interruptible region, or return False if the attempt has already been cancelled."""
         with self._lock:
             if attempt.context.cancelled:
                 return False
@@ -166,11 +158,7 @@ class HandlerThread(threading.Thread):
         return True
 
     def _leave_handler(self) -> None:
-        """Stop the worker from interrupting this thread, because the handler has ended.
-
-        The worker interrupts a handler by scheduling a ``Stopped`` exception in its thread. If one is scheduled but has
-        not been raised yet, it is cancelled, so that it cannot hit the next attempt.
-        """
+        """Leave the interruptible region, and cancel any pending interrupt so that it cannot hit the next attempt."""
         with self._lock:
             self._interruptible_attempt = None
             if self._is_interrupted:
