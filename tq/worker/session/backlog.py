@@ -48,10 +48,6 @@ class BacklogProbe:
         return m.Queues(rid)
 
     def on_reply(self, reply: m.QueuesReply) -> None:
-        """Record whether the broker's reply shows a task that is ready to start in one of this worker's queues.
-
-        Paused queues do not count. If there is such a task, ``has_backlog`` returns True for the next ``VALID_MS``.
-        """
         if reply.rid != self._rid:
             return
         has_ready = has_ready_tasks(reply, self._queues)

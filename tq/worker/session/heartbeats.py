@@ -141,7 +141,6 @@ class HeartbeatThread(threading.Thread):
         self._wakeup.set()
 
     def run(self) -> None:
-        """Send heartbeats until stopped, and warn if this thread wakes up much later than it was due."""
         try:
             while not self._is_stopping:
                 wait_ms = self._try_heartbeat()
@@ -177,10 +176,6 @@ class HeartbeatThread(threading.Thread):
         return self._wakeup.wait(max(0, wait_ms) / 1000)
 
     def _slow_steps(self, snapshot: SessionSnapshot) -> list[tuple[int, str, int]]:
-        """Return the steps of durable tasks that have been running for at least ``STEP_CHECK_MS``, oldest first.
-
-        Heartbeats report these steps to the broker. Each item is (the attempt's fencing token, step name, start time).
-        """
         before_ms = self._clock.monotonic_ms() - STEP_CHECK_MS
         steps = [(fence, name, started_ms) for fence, name, started_ms in snapshot.steps if started_ms <= before_ms]
         return sorted(steps, key=lambda step: step[-1])[: m.RUNNING_STEPS_MAX]
@@ -273,7 +268,6 @@ class HeartbeatThread(threading.Thread):
             self._connection = None
 
     def _warn_if_late(self, due_ms: int) -> None:
-        """Log a warning if the heartbeat that was due at ``due_ms`` is late enough to suggest a stalled process."""
         late_ms = self._clock.monotonic_ms() - due_ms
         snapshot = self._get_snapshot()
         if snapshot is not None and late_ms > max(LATE_MS_MIN, snapshot.heartbeat_ms // LATE_DIVISOR):
@@ -318,7 +312,6 @@ class BlockingConnection:
     def __init__(
         self, address: Address, access: ConnectionOptions, client_name: str, timeout_s: float, resolver: CachingResolver
     ) -> None:
-        # Connect, with TLS if it is configured, and then exchange HELLO messages with the broker.
         self._protocol = ClientConnection()
         try:
             connect_operation = connect_steps(access, address, resolver.resolve(address, timeout_s))

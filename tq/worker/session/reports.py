@@ -95,12 +95,7 @@ class OutcomeReporter:
                 forget_lease(item.fence)
 
     def replace_rejected(self, item: OutcomeItem, error: TqError) -> None:
-        """Handle an attempt's outcome that the broker has rejected permanently, such as a result that is invalid.
-
-        The worker reports a failed attempt instead, so that the user learns the reason. If there is no such failure to
-        report, for example because that report was rejected too, the worker stops renewing the task's lease and lets it
-        expire.
-        """
+        """Report a failure in place of a permanently rejected outcome, or let the lease expire if there is none."""
         id, fence, kind, body = item
         replacement = replace_rejected_outcome(kind, body, error)
         fields = {"id": id.hex(), "fence": fence, "error": error.message}
@@ -127,7 +122,6 @@ class OutcomeReporter:
             self._discard_stale(item)
 
     def _discard_stale(self, item: OutcomeItem) -> None:
-        """Drop and log a task's outcome, because this worker no longer holds the task's lease."""
         self._attempts.forget_lease(item.fence)
         self._statistics.stale += 1
         self._log_event("outcome discarded because the lease was lost", {"id": item.id.hex(), "fence": item.fence})

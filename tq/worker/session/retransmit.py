@@ -41,9 +41,6 @@ class RetransmitQueue(Generic[T]):
     """
 
     def __init__(self, size_of: Callable[[T], int], count_max: int, in_flight_max: int = IN_FLIGHT_MAX) -> None:
-        """Create an empty queue. ``size_of`` returns an item's size in bytes, and a batch has at most ``count_max``
-        items.
-        """
         self._size_of = size_of
         self._count_max = count_max
         self._in_flight_max = in_flight_max
@@ -144,7 +141,6 @@ class RetransmitQueue(Generic[T]):
         rejections += 1
         if rejections >= tries_max:
             return item
-        # The backoff starts at `wait_ms` and doubles with each rejection.
         due_ms = now_ms + (wait_ms << min(rejections - 1, DOUBLINGS_MAX))
         insort(self._rejected, RejectedItem(item, due_ms, rejections), key=_due_ms)
         return None
@@ -172,7 +168,6 @@ class RetransmitQueue(Generic[T]):
         return obsolete + self.drop_rejected(is_obsolete)
 
     def _next_batch_size(self) -> int:
-        """Return how many of the first unsent items fit into one message, which is at least one."""
         return count_fitting(map(self._size_of, self._unsent[: self._count_max]))
 
 
