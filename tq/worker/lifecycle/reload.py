@@ -92,7 +92,6 @@ class ChangeDetector:
         directories: Iterable[str] = (),
         now_ms: Callable[[], int] = _NOW_MS,
     ) -> None:
-        """Record the current state of the files. ``since_ms`` is the Unix time at which the code started loading."""
         self._since_ns = since_ms * 1_000_000
         self._now_ms = now_ms
         self._files = files  # Returns the paths of the files to watch.
@@ -108,9 +107,6 @@ class ChangeDetector:
         for path, fingerprint in self._scan():
             if path not in self._fingerprints:
                 self._fingerprints[path] = fingerprint
-                # A file that is seen for the first time counts as changed if it was modified after the code began to
-                # load. Its fingerprint is `(modification time, size)`. A time in the future is ignored, or the worker
-                # would restart forever.
                 if isinstance(fingerprint, tuple) and self._since_ns < fingerprint[0] <= self._now_ms() * 1_000_000:
                     self._changed_path = path
             elif self._fingerprints[path] != fingerprint:
@@ -118,11 +114,7 @@ class ChangeDetector:
         return self._changed_path
 
     def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
-        """Yield each watched path with a fingerprint that changes when the path does.
-
-        A file's fingerprint is its modification time and size. A directory's fingerprint is the set of its Python
-        files. A file that was seen once stays watched, even if ``_files`` no longer returns it.
-        """
+        """Yield each watched path with its fingerprint. A file stays watched even if ``_files`` stops returning it."""
         for path in self._files() | self._fingerprints.keys() - set(self._directories):
             yield path, file_fingerprint(path)
         for directory in self._directories:
@@ -214,7 +206,6 @@ def run_or_wait_for_change(
 
 
 def _all_python_files(directories: set[str]) -> set[str]:
-    """Return the paths of the Python files that are directly in these directories."""
     paths: set[str] = set()
     for directory in directories:
         names = _list_python_files(directory)

@@ -128,32 +128,22 @@ class Watchdog(threading.Thread):
         return next((loop for loop in self.loops if loop.blocked_ms >= BLOCKED_UNHEALTHY_MS), None)
 
     def drain(self, drain_ms: int) -> None:
-        """Tell the watchdog that a graceful shutdown has begun and may take ``drain_ms``. Safe to call in a signal
-        handler.
-        """
+        """Note that a graceful shutdown has begun and may take ``drain_ms``. Safe to call in a signal handler."""
         self._commands.put(drain_ms)
 
     def stop(self) -> None:
-        """Ask the watchdog thread to end. None is the command for that."""
         self._commands.put(None)
 
     def run(self) -> None:
-        """Check the event loops every ``POLL_S`` until stopped.
-
-        A command is either None, which stops this thread, or the duration of a graceful shutdown that has begun.
-        """
         while True:
             try:
                 drain_ms = self._commands.get(timeout=POLL_S)
             except Empty:
-                # True means that the shutdown's time is up and the worker's loop is still blocked. ``poll`` has already
-                # reported that.
                 if self.poll():
                     return
                 continue
             if drain_ms is None:
                 return
-            # Only the first request for a shutdown sets the deadline.
             if self._drain_deadline_ms is None:
                 self._drain_deadline_ms = self._clock.monotonic_ms() + drain_ms
                 self._on_status_change()
@@ -182,7 +172,6 @@ class Watchdog(threading.Thread):
         return False
 
     def _on_unanswered(self, loop: WatchedLoop, elapsed_ms: int) -> None:
-        """Add to the time for which a loop has been blocked, and react to each threshold that it passes."""
         before_ms = loop.blocked_ms
         if _is_starved(loop) or (before_ms >= BLOCKED_UNHEALTHY_MS and _is_in_debugger(loop.thread_id)):
             return
@@ -199,7 +188,6 @@ class Watchdog(threading.Thread):
             self._on_status_change()
 
     def _on_answered(self, loop: WatchedLoop) -> None:
-        """Mark a loop as responsive, and report its recovery if it was reported as blocked."""
         blocked_ms, loop.blocked_ms, loop.position = loop.blocked_ms, 0, None
         loop.turn, loop.earlier_turns_ms = None, 0
         if blocked_ms >= BLOCKED_WARNING_MS:
@@ -252,7 +240,6 @@ def find_blocker(thread_id: int) -> AttemptContext | None:
 def user_code_location(thread_id: int) -> dict[str, str]:
     """Return the log field ``at`` with the line of user code that the thread is executing, or no fields."""
     frame = thread_frame(thread_id)
-    # Skip the frames that belong to the standard library, installed packages and tq.
     while frame is not None and is_installed(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None or frame.f_globals.get("__name__") == "__main__":  # Only the entry script is on the stack.
