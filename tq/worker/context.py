@@ -282,8 +282,6 @@ else:
 
 
 class StreamPublisher(Protocol):
-    """Publishes the partial results of ``Context.stream``."""
-
     def publish(self, context: AttemptContext, part: Any) -> None: ...
 
 
@@ -299,7 +297,6 @@ def is_last_attempt(context: AttemptContext) -> bool:
 
 
 def _validate_progress_number(field: str, value: Any) -> float:
-    """Return the value as an int or float, or raise ``InvalidRequest`` if it is not a valid amount of progress."""
     if value.__class__ is not int and value.__class__ is not float:
         try:
             value = float(value)
@@ -357,7 +354,6 @@ def running_as_worker(is_active: Callable[[], bool] = lambda: True) -> Iterator[
 
 
 def is_worker() -> bool:
-    """Return whether the caller is inside an active ``running_as_worker`` block."""
     return any(is_active() for is_active in tuple(_worker_checks))
 
 

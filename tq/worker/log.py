@@ -25,8 +25,6 @@ _CLOCK = RealClock()
 
 
 class _State:
-    """The function that mirrors captured lines to shared memory."""
-
     mirror: Callable[[int, str, int], None] | None = None
 
 
@@ -39,10 +37,8 @@ def configure_logging(level: str, format_: str, raw: RawStream | None = None) ->
     """
     from tq.observability import log_bridge, log_setup  # An embedded worker needs neither these nor structlog.
 
-    # The two callbacks return the fields that identify the task, and apply the rate limit while keeping the latest
-    # lines.
     log_setup.configure(level, format_, current_task_fields, raw, admit_and_capture)
-    # Do the same for the lines that the application logs through ``logging`` or structlog.
+    # Limit and capture the lines that the application logs through ``logging`` or structlog too.
     log_bridge.install(level, admit_line, capture_line)
 
 
@@ -56,7 +52,6 @@ def mirror_to(write: Callable[[int, str, int], None]) -> None:
 
 
 def current_task_fields() -> dict[str, str]:
-    """Return the fields that identify the current task, if there is one."""
     context = CURRENT.get(None)
     return {} if context is None else _task_fields(context)
 
@@ -102,7 +97,6 @@ def admit_and_capture(fields: Mapping[str, Any]) -> bool:
 
 
 def _get_capture(context: AttemptContext) -> LogCapture:
-    """Return the attempt's log capture, creating it on first use."""
     capture = context.log_capture
     if capture is None:
         capture = context.side_state.log_capture = LogCapture()
@@ -117,7 +111,6 @@ def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> Attempt
     if capture is None:
         return outcome
     report_dropped_lines(context)
-    # MISMATCHED is a failure that a worker with another version of the app might not have.
     if outcome.kind in (FAIL, MISMATCHED):
         failure = FailureBody.decode(outcome.body)
         failure = failure._replace(error=attach_log(failure.error, capture.lines()))
@@ -126,7 +119,6 @@ def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> Attempt
 
 
 def warn_needs_upgrade(context: AttemptContext, error: NeedsUpgrade) -> None:
-    """Warn that a task was postponed because it needs a newer version of tq. ``error`` tells what to upgrade."""
     get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(error))
 
 
@@ -147,7 +139,6 @@ def warn_unused_steps(context: AttemptContext) -> None:
 
 
 def warn_self_duplicate(context: AttemptContext) -> None:
-    """Warn that a task submitted a task with its own deduplication key, so the broker created no new task."""
     get_log().warning(
         "submission was dropped as a duplicate of the task that made it",
         **_task_fields(context),

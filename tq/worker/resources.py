@@ -124,8 +124,6 @@ def _choose_locations(
             yield "process"
         return
     for requester in requesters:
-        # ``RUNTIMES`` maps the executors of ``async def`` handlers to their event loops. The executor "async" means
-        # trio.
         if requester.executor not in RUNTIMES:
             raise ConfigError(
                 f"the `def` task {requester.type!r} cannot use resource {name!r}, "
@@ -193,11 +191,7 @@ def _create_lazy(name: str, factory: LazyFactory, stack: ExitStack) -> Any:
 async def create_async_resources(
     names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
 ) -> dict[str, Any]:
-    """Call the named ``async def`` factories, and return their resources by name.
-
-    A generator factory yields its resource, and its remaining code is pushed onto ``stack`` as cleanup. Close ``stack``
-    in the same trio or asyncio task that called this function. Raises ``ResourceFailed`` if a factory raises.
-    """
+    """Do the same as ``create_resources`` for ``async def`` factories. Close ``stack`` in the same loop task."""
     return {name: await _create_async(name, factories[name], stack) for name in names}
 
 
@@ -223,7 +217,6 @@ async def _create_lazy_async(name: str, factory: LazyFactory, stack: AsyncExitSt
 
 
 def _close(name: str, close: Callable[[None, None, None], object]) -> None:
-    """Close a resource by calling its context manager's ``__exit__`` method, ``close``. Errors are only logged."""
     try:
         close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed
@@ -231,7 +224,6 @@ def _close(name: str, close: Callable[[None, None, None], object]) -> None:
 
 
 async def _close_async(name: str, close: Callable[[None, None, None], Awaitable[object]]) -> None:
-    """Close a resource by awaiting its context manager's ``__aexit__`` method, ``close``. Errors are only logged."""
     try:
         await close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed

@@ -197,7 +197,6 @@ def _is_console(handler: logging.Handler) -> bool:
 
 
 def _find_listeners() -> None:
-    """Find the listeners of the host's log queues."""
     queues = {id(handler.queue) for handler in list_handlers() if isinstance(handler, QueueHandler)}
     if queues - {id(listener.queue) for listener in list(_listeners)}:
         _listeners.update(find_running_listeners())

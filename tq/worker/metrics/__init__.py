@@ -1,1 +1,4 @@
-"""The Prometheus endpoint of ``tq worker --metrics``. A worker without that option never imports this package."""
+"""The Prometheus endpoint of ``tq worker --metrics``. A worker without that option never imports this package.
+
+Start with ``server.py``.
+"""

@@ -30,11 +30,7 @@ PREFIX: Final = "tq-worker-metrics-"
 
 
 class MetricsDirectory:
-    """A new temporary directory that this process has locked.
-
-    Attributes:
-        path: The directory's location.
-    """
+    """A new temporary directory that this process has locked."""
 
     def __init__(self) -> None:
         """Create the directory. Raises OSError.

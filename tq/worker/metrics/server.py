@@ -97,7 +97,6 @@ class MetricsServer(socketserver.ThreadingTCPServer):
 
         Call this after the app has loaded, because a Celery app forks while it loads, which is unsafe with threads.
         """
-        # This environment variable tells ``prometheus_client`` in which directory each process stores its metrics.
         if os.environ.get(VARIABLE) != str(self._directory.path):
             get_log().warning(
                 f"the app changed {VARIABLE}, so the metrics of child processes are not exported",
@@ -170,14 +169,12 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Serve one connection on its own thread, and then free its slot among the ``CONNECTIONS_MAX`` connections."""
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._free_connections.release()
 
     def shutdown_request(self, request: Any) -> None:
-        """Close a connection, and remove it from the list of open connections from which the oldest is evicted."""
         with self._connections_lock:
             if request in self._connections:
                 self._connections.remove(request)

@@ -39,8 +39,6 @@ FORKED_LOOP_MESSAGE: Final = (
 
 
 class Closable(Protocol):
-    """An object, such as a socket, that a forked process must close."""
-
     def close(self) -> None: ...
 
 
@@ -113,16 +111,11 @@ def _block_signals() -> None:
 
 
 def _unblock_signals() -> None:
-    """Restore the signal mask that ``_block_signals`` saved for this thread before a fork."""
     signal.pthread_sigmask(signal.SIG_SETMASK, _State.signal_masks.pop(threading.get_ident(), ()))
 
 
 def _after_fork_in_child() -> None:
-    """Detach a newly forked process from the worker, so that it cannot report outcomes or run other tasks.
-
-    The worker's connections are closed and the default signal handlers are restored. The process is set to exit if it
-    ever returns to a thread pool or an event loop that it inherited.
-    """
+    """Detach a newly forked process from the worker, so that it cannot report outcomes or run other tasks."""
     for closable in list(_State.closables):
         closable.close()
     if _State.is_host_fork is not None and _State.is_host_fork():
@@ -162,7 +155,6 @@ def _exit_after_pool_job() -> None:
 
 
 def _exit_from_loop() -> None:
-    """Exit a forked process that has returned to the worker's event loop, where it would run other tasks."""
     _write_stderr(FORKED_LOOP_MESSAGE)
     os._exit(1)
 

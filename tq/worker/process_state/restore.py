@@ -108,7 +108,7 @@ class WorkerProcessState:
         restored = self._limits.restore()
         for fd, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
-                # A file's identity is its device and inode. Descriptor 0 is stdin, the only input.
+                # Descriptor 0 is stdin, the only input.
                 is_original = self._identities[fd] is not None and _file_identity(fd) == self._identities[fd]
                 setattr(sys, name, _open_stream(fd if is_original else os.open(os.devnull, os.O_RDWR), is_input=not fd))
                 restored.append(f"sys.{name}")
@@ -119,14 +119,12 @@ class ChildProcessState(ProcessState):
     """The state of a child process. Call ``restore`` on its main thread, between tasks."""
 
     def __init__(self) -> None:
-        """Save the state of this process, so that ``restore`` can undo each task's changes to it."""
         super().__init__()
         self.limits = ChildLimits()
         # A task's context variables start as a copy of this thread's, so it would share and modify the same object.
         self._decimal_context = decimal.getcontext().copy()
         # A timer that is already running belongs to a profiler.
         self._unused_timers = [timer for timer in CPU_TIMERS if not any(signal.getitimer(timer))]
-        # ``SETTINGS`` has a getter and a setter for simple settings such as the locale.
         self._settings = [get() for get, _set in SETTINGS]
         self._warning_filters = list(warnings.filters)
         self._path = list(sys.path)
@@ -138,11 +136,7 @@ class ChildProcessState(ProcessState):
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
-        """Undo the last task's changes to this process. Resource limits are restored separately, and earlier.
-
-        ``SETTINGS`` has a getter and a setter for simple settings such as the locale. Warning filters are reset only if
-        the task added one that turns warnings into errors.
-        """
+        """Undo the last task's changes to this process. Resource limits are restored separately, and earlier."""
         if self.directory is not None and _current_directory() != self.directory:
             _try_chdir(self.directory)
         os.umask(self.umask)
@@ -160,7 +154,6 @@ class ChildProcessState(ProcessState):
         self._restore_streams()
 
     def _restore_environ(self) -> None:
-        """Reset the environment variables to their saved values, after a quick check for any change."""
         raw, get = self._raw_environ, os.environb.get
         if len(os.environb) == len(raw) and all(get(name) == value for name, value in raw.items()):
             return
@@ -173,7 +166,6 @@ class ChildProcessState(ProcessState):
         portability.reload_time_zone()  # The task may have applied its value of TZ.
 
     def _restore_signals(self) -> None:
-        """Cancel any alarm or timer, and put back the saved signal handlers that a task has replaced."""
         signal.alarm(0)  # A pending alarm would interrupt the next task.
         for timer in self._unused_timers:
             signal.setitimer(timer, 0)
@@ -186,8 +178,7 @@ class ChildProcessState(ProcessState):
         """Point stdin, stdout and stderr back at their original files, reopen closed ones, and flush the outputs."""
         for fd, (name, stream) in enumerate(self._streams.items()):
             backup = self._fd_backups[fd]
-            # A file's identity is its device and inode. If that has changed, the task closed or redirected the
-            # descriptor.
+            # A different identity means that the task closed or redirected the descriptor.
             if backup is not None and _file_identity(fd) != backup.identity:
                 backup.restore(fd)
             if stream is None:
@@ -205,11 +196,6 @@ class FdBackup:
     """A duplicate of a standard descriptor, under a high number that nothing else uses."""
 
     def __init__(self, fd: int, backup_fd: int) -> None:
-        """Duplicate ``fd`` as ``backup_fd``.
-
-        ``identity`` is the file's device and inode, which later shows whether a descriptor still refers to that file.
-        The duplicate is closed in any process that a handler forks.
-        """
         self.fd = os.dup2(fd, backup_fd, inheritable=False)
         self.identity = _file_identity(fd)
         forks.close_on_fork(self)

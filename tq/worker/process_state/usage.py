@@ -32,7 +32,6 @@ def rss_bytes(pid: int | None = None) -> int:
 
 
 def child_pids() -> list[int]:
-    """Return the process IDs of this process's children."""
     return [child.pid for child in psutil.Process().children()]
 
 
@@ -72,7 +71,6 @@ class UsageReporter:
         self._get_unhealthy_loop = get_unhealthy_loop
         # Returns whether a shutdown signal has arrived, even if the event loop has not handled it yet.
         self._is_draining = is_draining
-        # Warns about leaked threads and file descriptors. The argument is the number of threads that tq itself may use.
         self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots + core.settings.spare_threads)
         self._core = core
         self._clock = clock
@@ -112,7 +110,6 @@ class UsageReporter:
             "uptime_ms": self._clock.monotonic_ms() - self._started_ms,
             "slots": self._slots,
             **self._versions,
-            # A background thread looks up tq's source revision, so this waits briefly for the result.
             "revision": self._revision(REVISION_WAIT_S),
             "running": len(running),
             "stuck": sum(1 for attempt in running if attempt.is_abandoned),
