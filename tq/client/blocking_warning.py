@@ -101,20 +101,15 @@ def is_in_event_loop() -> bool:
 
 
 def enter_async_handler() -> None:
-    """Count an ``async def`` task handler that has started, so that ``is_in_async_handler`` can detect it."""
     _ACTIVE_HANDLERS.count += 1
 
 
 def exit_async_handler() -> None:
-    """Stop counting an ``async def`` task handler that has finished. See ``enter_async_handler``."""
     _ACTIVE_HANDLERS.count -= 1
 
 
 def is_in_async_handler() -> bool:
-    """Return whether this thread runs a worker's event loop, where blocking could stall the very task being awaited.
-
-    That is the case if it runs an event loop on which at least one ``async def`` task handler is in progress.
-    """
+    """Return whether this thread runs a worker's event loop, where blocking could stall the very task being awaited."""
     is_host_code = has_embedded_worker() and CURRENT_CONTEXT.get(None) is None
     return _ACTIVE_HANDLERS.count > 0 and not is_host_code and is_in_event_loop()
 

@@ -41,7 +41,6 @@ class IdGenerator:
         # The highest timestamp used in an ID so far.
         self._latest_ms = -1
         self._counters: dict[int, Iterator[int]] = {}  # The counters of the latest milliseconds.
-        # Reset the generator in a forked child, so that it does not repeat the parent's IDs.
         register_for_fork(self)
 
     def reset_after_fork(self) -> None:
@@ -52,10 +51,7 @@ class IdGenerator:
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:
-        """Return ``count`` new, increasing task IDs as integers. ``n.to_bytes(16, "big")`` gives an ID's bytes.
-
-        Each millisecond has its own counter of IDs. If the clock moves backwards, the latest millisecond stays in use.
-        """
+        """Return ``count`` new, increasing task IDs as integers. ``n.to_bytes(16, "big")`` gives an ID's bytes."""
         ms = max(self._clock.wall_ms(), self._latest_ms)
         ids = self._counters.get(ms)
         while ids is None:
@@ -94,13 +90,9 @@ class KeyedIdGenerator:
         self._numbers = counter()
 
     def take(self, count: int) -> Sequence[int]:
-        """Return the next ``count`` IDs of this key's sequence, as integers."""
         return [self._derive_id(number) for number in islice(self._numbers, count)]
 
     def _derive_id(self, number: int) -> int:
-        """Return the ID at position ``number`` of this key's sequence: a hash of both values in UUID form, as an
-        integer.
-        """
         return uuid.UUID(bytes=sha256(b"%d %s" % (number, self._key)).digest()[:16], version=5).int
 
 

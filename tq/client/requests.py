@@ -59,11 +59,7 @@ class Connection(ClientConnection):
 
 
 def encode_request(message: m.Message) -> tuple[int, bytes]:
-    """Return the type of the expected reply and the request's frame.
-
-    A broker closes the connection after a malformed request, which would affect every call on it. The frame is
-    therefore validated here, by decoding it as a broker would. Raises ``InvalidRequest`` or ``PayloadTooLarge``.
-    """
+    """Return the expected reply's type and the request's frame. Raises ``InvalidRequest`` or ``PayloadTooLarge``."""
     if message.__class__ in PREVALIDATED:  # The fields of these requests were validated when they were built.
         return message.TYPE | REPLY_BIT, encode(message)
     for field in attrs.fields(message.__class__):

@@ -102,12 +102,7 @@ class FastPath:
     # ---- Callers -------------------------------------------------------------------------------------
 
     def begin(self, call: Call) -> RoundTrip | None:
-        """Reserve the socket for ``call``, and return the object that tracks its write and its read (a round trip).
-
-        Return None if another call is in progress or the I/O thread has taken the socket back. No lock is used: each
-        competing thread appends its round trip to the ``successors`` list of the previous one, and the first entry
-        wins.
-        """
+        """Reserve the socket, or return None if another call is in progress or the I/O thread has taken it back."""
         last = self.last_round_trip
         if not last.call.done:
             return None
@@ -119,14 +114,10 @@ class FastPath:
         return round_trip
 
     def perform(self, round_trip: RoundTrip, wait_ms: int) -> None:
-        """Write a call's request and read its reply on the calling thread, waiting up to ``wait_ms`` for the reply.
+        """Write the request and read the reply on the calling thread, waiting up to ``wait_ms`` for the reply.
 
-        If the call is not done afterwards, the background I/O thread must finish it. That thread can also take over at
-        any moment, and the two threads must never both write or both read.
-
-        The write and the read therefore each have a *permit*, which is an iterator whose only item is the argument of
-        the system call. ``extend(map(...))`` takes that item, makes the system call and records the result, all in one
-        uninterruptible step. If the I/O thread has taken the item first, the step does nothing.
+        If the call is not done afterwards, the I/O thread must finish it. Each ``extend(map(...))`` is one atomic
+        action, whose permit holds the argument of the system call.
         """
         call = round_trip.call
         call.sent = True
@@ -149,8 +140,6 @@ class FastPath:
             else None
         )
         if reply is not None:
-            # The heap's only item is the highest log index that the client has seen. ``heappushpop`` keeps the larger
-            # of the two values in one atomic step.
             heappushpop(self._last_index_heap, getattr(reply, "index", 0))
             call.reply = reply
             call.done = True  # This comes last, because it lets the next round trip start.
@@ -161,9 +150,6 @@ class FastPath:
         """Take the socket back from the calling threads, so that the I/O thread can finish their last call.
 
         Return None if that call is done. Otherwise return how far it got, with ``written=None`` if that is unknown.
-
-        A caller may write only after taking the single item of the iterator ``write_permit``, and likewise for reading.
-        If this method takes the item first, the caller has not performed that action and never will.
         """
         round_trip = self._stop_round_trips()
         if round_trip.call.done:
@@ -184,22 +170,13 @@ class FastPath:
         return UnfinishedCall(round_trip.call, written_bytes, round_trip.read[0])
 
     def revoke(self) -> None:
-        """Stop all direct use of the socket in a forked child process, because the connection belongs to the parent.
-
-        No new call can start afterwards. A call that is in progress may write only if it takes the single item of the
-        iterator ``write_permit``, and read only if it takes that of ``read_permit``. Taking both items here stops that
-        call too.
-        """
+        """Stop all direct use of the socket in a forked child process, because the connection belongs to the parent."""
         round_trip = self._stop_round_trips()
         next(round_trip.write_permit, None)
         next(round_trip.read_permit, None)
 
     def _stop_round_trips(self) -> RoundTrip:
-        """Stop callers from starting further round trips on the connection, and return the last one.
-
-        Round trips form a linked list in which the first entry of ``successors`` is the next one. Putting None there
-        ends the list. If a caller got there first, its round trip is followed instead.
-        """
+        """Stop callers from starting further round trips on the connection, and return the last one."""
         round_trip = self.last_round_trip
         while True:
             round_trip.successors.append(None)

@@ -71,7 +71,6 @@ class Runner(ABC):
                 return self._pause(wait_ms)
 
     def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
-        """Subscribe and wait for the confirmation. Unsubscribe if that fails or is interrupted."""
         call = self.subscribe(subscription, deadline_ms)
         try:
             self._await_reply(call)
@@ -113,11 +112,7 @@ class AsyncRunner(ABC):
         return None
 
     async def run(self, operation: Operation[T]) -> T:
-        """Run a client operation (a generator that yields I/O requests), and return its result.
-
-        The result of each I/O request is sent back into the generator, and a ``TqError`` is raised inside it. Broker
-        requests that are still pending at the end are dropped.
-        """
+        """Run a client operation (a generator that yields I/O requests), and return its result."""
         started_calls: list[Call] = []
         try:
             effect = next(operation)
@@ -140,11 +135,6 @@ class AsyncRunner(ABC):
                 self._give_up(started_calls)
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one I/O request (effect) that a client operation yielded, and return its result.
-
-        ``StartRequest`` does not wait for the reply. Its call is added to ``started_calls``, so that ``run`` can drop
-        it if the operation ends early.
-        """
         match effect:
             case SendRequest(make_request, deadline_ms):
                 return await self._await_reply(self._start_call(make_request, deadline_ms))
@@ -159,7 +149,6 @@ class AsyncRunner(ABC):
                 return await self._pause(wait_ms)
 
     async def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
-        """Subscribe and wait for the confirmation. Unsubscribe if that fails or is cancelled."""
         call = self.subscribe(subscription, deadline_ms)
         try:
             await self._await_reply(call)

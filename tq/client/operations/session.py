@@ -99,7 +99,6 @@ class SessionOperations:
         self._operations = operations
         self._on_cancel = on_cancel
         self._is_closed = False
-        # Checkpoints are numbered, so that the broker can order them.
         self._last_checkpoint_number = 0
 
     # ---- Lifecycle -----------------------------------------------------------------------------------
@@ -119,7 +118,6 @@ class SessionOperations:
             raise
 
     def _on_cancel_pushed(self, rows: list[list[Any]]) -> None:
-        """Pass cancellation requests that the broker pushed to the ``on_cancel`` callback."""
         assert self._on_cancel is not None
         with CallbackGuard():
             self._on_cancel([CancelRequest.of(row) for row in rows])
@@ -136,7 +134,6 @@ class SessionOperations:
             return
         yield from self._operations.request(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
         self._is_closed = True
-        # Remove the session's callback for cancellation requests, and forget its leases.
         self._operations.core.on_cancel.pop(self.id, None)
         self.held.clear()
 
@@ -583,7 +580,6 @@ class SessionOperations:
         return results
 
     def _report_one(self, item: OutcomeItem, timeout: Seconds | None) -> Operation[Outcome]:
-        """Report one outcome. Unlike ``report_many``, this raises ``StaleFence``."""
         result = (yield from self.report_many([item], timeout=timeout))[0]
         if isinstance(result, StaleFence):
             raise result
