@@ -19,12 +19,7 @@ from tq.worker.context import AttemptContext
 
 
 def note_submission(context: AttemptContext, submission: EarlySubmission) -> None:
-    """Remember in memory that the running task, which has no step history yet, has submitted tasks.
-
-    If the task later calls a step, the submission is added to its history, so that a replay does not repeat it. Another
-    coroutine or thread may have called the first step while the submission was in flight. The submission is then
-    recorded immediately.
-    """
+    """Remember in memory that the running task, which has no step history yet, has submitted tasks."""
     # Despite its name, this method stores the submission.
     context.has_submitted(submission)
     if context.step_log is not None:

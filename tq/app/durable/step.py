@@ -127,7 +127,6 @@ class _BaseStep(Generic[P, R]):
             )
         if context is None:
             warn_if_stray(self.identity.name)
-        # No other step is running around this call.
         if CURRENT_STEP.get() is None:
             if context is not None:
                 # Warn if the task function has already returned, because the step will then never run.
@@ -174,12 +173,7 @@ class _BaseStep(Generic[P, R]):
         return self._run(args, kwargs, site)
 
     async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], site: CallSite | None) -> R:
-        """Return an async step's recorded outcome, or else await its function and record the result or error.
-
-        Before the function starts, the broker must have stored all earlier records and this step's compensation.
-        Concurrent steps return in the order in which their outcomes were recorded, so that a replay can repeat that
-        order. ``deliver`` and ``deliver_error`` wait for this step's turn.
-        """
+        """Return an async step's recorded outcome, or else await its function. See ``Step.__call__``."""
         context = self._recording_context()
         if context is None:
             if (limits := self._bind_limits(args, kwargs)) is not None:
@@ -191,8 +185,6 @@ class _BaseStep(Generic[P, R]):
         if self.undo is not None:
             call.has_undo = True
             call.declare_undo(self.undo)
-        # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
-        # ``arun_effects`` performs the waits that such a generator yields.
         if not call.begin_immediately():
             await arun_effects(call.begin())
             if call.has_outcome:
@@ -204,14 +196,12 @@ class _BaseStep(Generic[P, R]):
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
             function = functools.partial(self.function, *args, **kwargs)
-            # A step without `retry`, `timeout` and `limits` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
                     value: R = call.record_result(await call.await_function(function))
             else:
                 value = await arun_effects(run_tries(call, self._try_policy, function, self._bind_limits(args, kwargs)))
         except BaseException as error:
-            # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = await arun_effects(call.deliver_error(error))
             if delivered is error:
                 raise
@@ -295,7 +285,6 @@ class Step(_BaseStep[P, R]):
         if context is None:
             assert nested_limits is not None
             return run_effects(nested_limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
-        # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
         close_broken_connections()
         call = self._call_class(self.identity, context, args, kwargs, self._creator_branch)
@@ -305,7 +294,6 @@ class Step(_BaseStep[P, R]):
         # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
         # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
-        # ``run_effects`` performs the waits that such a generator yields.
         if not call.begin_immediately():
             run_effects(call.begin())
             if call.has_outcome:
@@ -331,11 +319,7 @@ class Step(_BaseStep[P, R]):
         return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the step from a thread that the task started itself, such as a thread of a pool.
-
-        tq tracks each concurrent thread or coroutine of a task as a "branch". This thread is first registered as a
-        child of the branch that created the step.
-        """
+        """Call the step from a thread that the task started, as a child of the branch that created the step."""
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 

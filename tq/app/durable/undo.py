@@ -44,13 +44,9 @@ def is_undo(context: AttemptContext) -> bool:
 
 
 def find_compensated_step(app: AppInterface, context: AttemptContext) -> Effects[list[StepInfo]]:
-    """For a running compensation task, return a list with the step that it undoes, or an empty list if that has no
-    result.
+    """Return a list with the step that the running compensation undoes, or an empty list if it has no result.
 
-    The step is in the history of the task that ran it (the parent), and is found by the compensation's ID. If this
-    compensation is a rerun (``run_again``), the history has the ID of the original, so earlier IDs are tried too.
-
-    A long history is cached briefly, because each of its compensations would otherwise read all of it.
+    The step is in the history of the task that ran it (the parent), and is found by the compensation's ID.
     """
     assert context.inputs is not None
     _parameter, parent_id, *_ = context.inputs.rows[0]
@@ -101,7 +97,6 @@ def _find_undo_ids(app: AppInterface, context: AttemptContext) -> Effects[set[st
 
     ``run_again`` gives a compensation a new ID, but the step's record still names the original one.
     """
-    # A task that ``run_again`` created has the ID of the task that it reruns in this header.
     ids, previous_id = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)

@@ -1,9 +1,9 @@
 """Polls the broker for the tasks, signals and timers that a durable task awaits, and ends the waits in time order.
 
 A wait has awaited tasks or signals, its *sources* (``sources.py``), and an optional deadline. It ends at the earliest
-of their log times. The waits on one event loop share a watcher. One of them, the *polling wait*, queries the broker for
-all, so the number of threads and requests does not grow with the number of waits. A thread has a watcher of its own, so
-threads are not ordered against each other.
+of their *log times*, which are times on the broker's clock. The waits on one event loop share a watcher. One of them,
+the *polling wait*, queries the broker for all, so the number of threads and requests does not grow with the number of
+waits. A thread has a watcher of its own, so threads are not ordered against each other.
 
 Invariants:
 
@@ -55,8 +55,7 @@ def watch(
 ) -> Effects[T]:
     """Wait until one of the awaited tasks or signals (``sources``) is ready, or until a deadline.
 
-    The calling task may be suspended during the wait, but not while ``finish`` runs. All waits on one event loop share
-    a watcher, which polls the broker for them. A wait outside an event loop gets its own watcher.
+    The calling task may be suspended during the wait, but not while ``finish`` runs.
 
     Args:
         until_ms: The deadline on the broker's clock, or None for no deadline.
@@ -88,7 +87,6 @@ class _Wait:
     """One call that is waiting for tasks, signals or a deadline."""
 
     def __init__(self, operation: DurableOperation, sources: Sequence[Source], until_ms: int | None) -> None:
-        """Describe a wait of the call ``operation`` for one of ``sources``, or until the broker's time ``until_ms``."""
         self.operation = operation
         self.sources = sources  # The awaited tasks and signals.
         self.pending = set(range(len(sources)))  # The indexes of the sources that are not known to be ready.
@@ -98,7 +96,6 @@ class _Wait:
         # The worker needs this description to suspend the task: what must wake the task again, and whether the wait is
         # inside an event loop timeout, such as `trio.move_on_after`.
         self.active = ActiveWait({}, until_ms, has_scope_deadline(), signals)
-        # This fills in the awaited task IDs, which start as an empty dict above.
         self.update_awaited_ids()
 
     def update_awaited_ids(self) -> None:
@@ -113,17 +110,9 @@ class _Wait:
 
 
 class _Watcher:
-    """Polls the broker for all durable waits on one event loop or thread, and ends them in the order of log time.
-
-    Only that thread uses it.
-    """
+    """The durable waits of one event loop or thread. Only that thread uses it."""
 
     def __init__(self, step_log: StepLog) -> None:
-        """Create a watcher without waits.
-
-        A wait's *sources* are the tasks and signals that it awaits. *Log time* is the broker's clock, by which the
-        waits are ordered.
-        """
         self._step_log = step_log
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
         self._waits_with_pending_sources: dict[_Wait, None] = {}  # They await a task or signal that is not ready.
@@ -132,7 +121,6 @@ class _Watcher:
         # of the source, wait). It can include removed waits.
         self._end_candidates: list[tuple[int, bool, int, int, _Wait]] = []
         self._order: dict[_Wait, int] = {}  # The order of registration, which breaks ties.
-        # Generates the values of ``_order``.
         self._numbers = count()
         self._polling_wait: _Wait | None = None  # It queries the broker for all waits.
         self._ending_wait: _Wait | None = None  # No other wait ends until this one is removed.
@@ -148,11 +136,7 @@ class _Watcher:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
-        """Register a wait and its deadline.
-
-        One wait polls the broker on behalf of all waits. If it is sleeping, it is woken, so that it includes the new
-        wait.
-        """
+        """Register a wait and its deadline, and wake the polling wait so that it includes the new one."""
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
@@ -168,12 +152,7 @@ class _Watcher:
             self._polling_wait.alarm.ring()
 
     def remove(self, wait: _Wait) -> None:
-        """Unregister a wait that has ended or was interrupted.
-
-        One wait polls the broker for all (``_polling_wait``), and one may be delivering its result (``_ending_wait``).
-        The other waits sleep. If neither role is filled after this removal, the newest wait is woken to take over the
-        polling.
-        """
+        """Unregister a wait. If no other wait is polling or ending, wake the newest one to take over the polling."""
         for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
         del self._order[wait]
@@ -187,8 +166,7 @@ class _Watcher:
     def wait_until_next(self, wait: _Wait) -> Effects[None]:
         """Return when it is the turn of ``wait`` to end, because waits end one at a time.
 
-        One wait polls the broker for all, while the others sleep. A retryable error, such as an outage, only pauses the
-        polling. Raises ``Stopped`` if the task is suspended meanwhile.
+        A retryable error, such as an outage, only pauses the polling. Raises ``Stopped`` if the task is suspended.
         """
         while True:
             check_wait(self._step_log.context, awaits_signal=bool(wait.active.signals))
@@ -213,8 +191,6 @@ class _Watcher:
 
     def _poll(self, poller: _Wait) -> Effects[None]:
         """Do one round of polling for all waits of a durable task, once its function has nothing else to run.
-
-        A wait is *unchecked* until the broker has first reported on its awaited tasks and signals (its *sources*).
 
         1. If the earliest wait is ready, it is ended.
         2. Otherwise the task may be suspended, provided that no wait is unchecked or the broker is unavailable.
@@ -252,11 +228,7 @@ class _Watcher:
             )
 
     def _earliest_ms(self) -> int | None:
-        """Return the earliest log time at which a wait can end, or None if no such time is known.
-
-        That is a deadline, or the time at which an awaited task finished or a signal arrived. Heap entries of removed
-        waits are discarded on the way.
-        """
+        """Return the earliest log time at which a wait can end, or None if no such time is known."""
         while self._end_candidates:
             time_ms, *_, wait = self._end_candidates[0]
             if wait in self._waits:
@@ -295,7 +267,6 @@ class _Watcher:
                 self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
                 return True
         heapq.heappop(self._end_candidates)
-        # Tell the wait which task or signal ended it, give it the turn to deliver its result, and wake it.
         wait.winner = None if is_deadline else index
         self._ending_wait, self._polling_wait = wait, None
         wait.alarm.ring()
@@ -316,11 +287,7 @@ class _Watcher:
         return self._last_scan_ms + pause_ms - self._step_log.now_ms
 
     def _long_poll(self, wait: _Wait, wait_ms: int) -> Effects[None]:
-        """Wait up to ``wait_ms`` for the only awaited task or signal, using a request that the broker holds open.
-
-        The broker responds as soon as the task or signal is ready. A wait that is added meanwhile takes over the
-        polling, and is woken when this request ends.
-        """
+        """Wait up to ``wait_ms`` for the only awaited task or signal, using a request that the broker holds open."""
         self._is_long_polling = True
         try:
             self._store_ready_time(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
@@ -365,14 +332,7 @@ class _Watcher:
         self._mark_checked(waits)
 
     def _store_ready_time(self, wait: _Wait, source_index: int, ready_ms: int | None) -> None:
-        """Store the broker's answer about one task or signal that a wait is awaiting, ``wait.sources[source_index]``.
-
-        ``ready_ms`` is the broker's time at which the task finished or the signal arrived. It is added to the heap from
-        which the earliest wait is ended.
-
-        ``ready_ms`` is None if the source is not ready. The wait's task IDs are then refreshed, because a newer
-        submission may have replaced the awaited task (debouncing).
-        """
+        """Store the log time at which a source became ready. ``ready_ms`` is None if it is not ready yet."""
         if ready_ms is None:
             wait.update_awaited_ids()
         elif wait in self._waits and source_index in wait.pending:
@@ -384,12 +344,7 @@ class _Watcher:
             heapq.heappush(self._end_candidates, (ready_ms, is_deadline, self._order[wait], source_index, wait))
 
     def _mark_checked(self, waits: Iterable[_Wait]) -> None:
-        """Note that the broker has reported whether the tasks and signals that these waits await are ready.
-
-        The task may be suspended only after every wait has had such a report. Otherwise a task that has just been woken
-        could be suspended again without noticing what woke it. The report also lets the next polling round end a wait,
-        and shows that the broker is reachable.
-        """
+        """Note that the broker has reported on the sources of these waits, which also shows that it is reachable."""
         for wait in waits:
             self._unchecked_waits.pop(wait, None)
         self._has_just_checked, self._is_offline = True, False

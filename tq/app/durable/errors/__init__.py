@@ -6,4 +6,6 @@ them. A record without details is rebuilt from the packed form alone, so that it
 
 **This package is frozen: tq stores an error's data, and imitates no further class or method.** Change it only if a step
 repeats, a credential is stored, or an earlier release did better. Read decision record 0020 first.
+
+Start with ``packed.py``.
 """

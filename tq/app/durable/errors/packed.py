@@ -49,8 +49,9 @@ def stored_text(value: Any) -> str:
 def pack_error(codec: Codec, error: BaseException) -> PackedError:
     """Serialize an exception as ``[class path, arguments, attributes]``.
 
-    A value that cannot be serialized is stored as text. Such attributes are listed under ``_NOT_STORED``. If the error
-    is too large for a step record, its large values are stored as shortened text too.
+    A value that cannot be serialized is stored as text. Such attributes are listed under ``_NOT_STORED``, so that a
+    replay does not mistake the text for the real value. If the error is too large for a step record, its large values
+    are stored as shortened text too.
     """
     packer = _ErrorPacker(codec, ERROR_BYTES_MAX)
     packed = packer.pack(error)
@@ -71,11 +72,6 @@ class _ErrorPacker:
         self._enclosing_ids: list[int] = []  # The exceptions that are being packed, outermost first.
 
     def pack(self, error: BaseException) -> list[Any]:
-        """Serialize an exception as ``[class path, arguments, attributes]``.
-
-        A value that cannot be serialized is stored as its text instead. The names of such attributes are listed in the
-        extra attribute ``_NOT_STORED``, so that a replay does not mistake the text for the real value.
-        """
         args, attributes = args_and_attributes(error)
         self._enclosing_ids.append(id(error))
         packed_args = [self._pack_value(index, value) or self._pack_text(value) for index, value in enumerate(args)]
@@ -113,10 +109,8 @@ class _ErrorPacker:
         return id(error) not in self._enclosing_ids and len(self._enclosing_ids) < _NESTED_ERRORS_MAX
 
     def _pack_text(self, value: Any) -> PackedValue:
-        """Serialize the shortened text of a value, as a substitute for a value that cannot be stored itself."""
         content_type, data = guarded(self._codec).encode(stored_text(value), Any)
         self.total_bytes += len(data)
-        # The tag ``_VALUE`` marks an ordinary value, as opposed to a nested exception.
         return [_VALUE, content_type, data]
 
 
@@ -210,15 +204,13 @@ def args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str
 
 
 def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
-    """Return the closest built-in exception class that ``cls`` inherits from."""
     return next(base for base in cls.__mro__ if base.__module__ == "builtins" and ErrorStandIn not in base.__mro__)
 
 
 def _unpack_value(codec: Codec, packed: PackedValue) -> Any:
     """Deserialize one argument or attribute of a stored exception.
 
-    The first item of ``packed`` tells whether the rest is an ordinary value (``_VALUE``), one nested exception, or a
-    list of exceptions (``_ERRORS``). A nested exception whose class cannot be found becomes a ``RemoteError``.
+    A nested exception whose class cannot be found becomes a ``RemoteError``.
     """
     tag, *fields = packed
     if tag == _VALUE:
