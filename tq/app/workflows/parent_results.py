@@ -4,7 +4,8 @@ A group's results become a list, or whichever collection type is declared. A par
 (``AsyncIterable`` in an ``async def`` function) receives them page by page, so that only one page is in memory. Each
 loop over such an iterable starts from the beginning, as it would with a list.
 
-A *marked name* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results.
+A *marked name* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results. The
+marker encodes how to treat failed members. An empty name means that the result is not passed as an argument.
 """
 
 from __future__ import annotations
@@ -27,7 +28,6 @@ from tq.worker.context import AttemptContext
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
     """Return the names of the parameters that receive other tasks' results."""
-    # A name has a marker as its prefix if it receives a group. An empty name means that no parameter gets the result.
     return frozenset([marked_name.lstrip(GROUP_MARKERS) for marked_name in inputs.parameters if marked_name])
 
 
@@ -42,12 +42,10 @@ class ParentResults:
     def bind(self, context: AttemptContext) -> dict[str, Any]:
         """Return the results of a task's parents as keyword arguments for its function, blocking to fetch them.
 
-        A parameter that is declared as an iterable gets one that fetches a group's results page by page. Otherwise, all
-        results are fetched now. Raises ``InvalidRequest`` if a result does not match its parameter's type.
+        Raises ``InvalidRequest`` if a result does not match its parameter's type.
         """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        # ``marked_name`` is the iterable parameter's name, with a prefix that says how to treat failed group members.
         marked_name = self._find_iterable_parameter(inputs)
         if marked_name is not None:
             return self._bind_iterable(
@@ -57,15 +55,8 @@ class ParentResults:
         return self.bind_all(inputs)
 
     async def abind(self, context: AttemptContext) -> dict[str, Any]:
-        """Return the results of a task's parents as keyword arguments for its ``async def`` function.
-
-        A parameter that is declared as an async iterable gets one that fetches a group's results page by page.
-        Otherwise, all results are fetched now. Raises ``InvalidRequest`` if a result does not match its parameter's
-        type.
-        """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        # ``marked_name`` is the iterable parameter's name, with a prefix that says how to treat failed group members.
         marked_name = self._find_iterable_parameter(inputs)
         if marked_name is not None:
             return self._bind_iterable(
@@ -75,22 +66,12 @@ class ParentResults:
         return self.bind_all(inputs)
 
     def _bind_iterable(self, marked_name: str, iterable: Any) -> dict[str, Any]:
-        """Return the argument that lets a function read a group's results lazily, as ``{parameter name: value}``.
-
-        ``marked_name`` is the parameter's name with a group marker as its prefix. The value is ``iterable``, or an
-        iterator over it if the parameter is declared as an iterator.
-        """
         name = marked_name.lstrip(GROUP_MARKERS)
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
     async def _aiter_items(self, context: AttemptContext, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
-        """Yield the result of each member of a group, converted for the receiving parameter. Pages are fetched as
-        needed.
-
-        ``marked_name`` is the parameter's name, with a prefix that says whether to skip failed members. A nested
-        group's rows can span pages, so ``GroupAssembler`` collects them into one list.
-        """
+        """Yield each member's converted result. A nested group's rows can span pages, so an assembler collects them."""
         assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
             for member in assembler.add(_apply_failure_policy(marked_name, rows)):
@@ -99,18 +80,11 @@ class ParentResults:
             yield self._convert_item(member, marked_name)
 
     def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], marked_name: str) -> Iterator[Any]:
-        """Yield the result of each group member in ``pages``, converted for the receiving parameter.
-
-        ``marked_name`` is the parameter's name, with a prefix that says whether to skip failed members.
-        """
         for member in iter_member_results(inputs, (_apply_failure_policy(marked_name, rows) for rows in pages)):
             yield self._convert_item(member, marked_name)
 
     def _convert_item(self, member: MemberResult, marked_name: str) -> Any:
-        """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``.
-
-        ``marked_name`` is the parameter's name, preceded by a marker character for the group's failure policy.
-        """
+        """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``."""
         name = marked_name.lstrip(GROUP_MARKERS)
         with _errors_for_argument(name):
             # A *shape* describes a way to build the declared type from a list. Its first item type is `T`.
@@ -118,11 +92,9 @@ class ParentResults:
             return self._converter.convert_member(member, iterable_shape.item_types[0])
 
     def _find_iterable_parameter(self, inputs: Inputs) -> str | None:
-        """Return the parameter that should receive a group's results one page at a time, or None if there is none.
+        """Return the marked name of the parameter that receives a group's results page by page, if there is one.
 
-        The group must be the task's only input, and the parameter must be declared as an iterable or iterator. The name
-        of a parameter that receives a group starts with a marker character, which encodes how to treat failed members.
-        The returned name includes that marker.
+        The group must be the task's only input.
         """
         if len(inputs.parameters) != 1:
             return None
@@ -134,11 +106,7 @@ class ParentResults:
         return None if stream_type(hint, is_async=self._is_async) is None else marked_name
 
     def bind_all(self, inputs: Inputs) -> dict[str, Any]:
-        """Convert the results of all parent tasks, which are already fetched, and return them by parameter name.
-
-        Each ``marked_name`` is a parameter name, with a marker as its prefix if it receives a group's results. An empty
-        name means that the result is not passed as an argument.
-        """
+        """Convert the results of all parent tasks, which are already fetched, and return them by parameter name."""
         arguments: dict[str, Any] = {}
         for index, marked_name in enumerate(inputs.parameters):
             name = marked_name.lstrip(GROUP_MARKERS)
@@ -180,9 +148,8 @@ class ParentResults:
 def _apply_failure_policy(marked_name: str, rows: Rows) -> Rows:
     """Drop the failed members from a page of a group's results, if the receiving parameter skips failures.
 
-    ``marked_name`` is the parameter's name, preceded by a marker character for that policy. Each row describes one
-    member. A row with the state ``GROUP`` only starts a nested group, so it is kept. A purged member may well have
-    succeeded, so it raises ``InvalidRequest`` instead of being dropped.
+    A row with the state ``GROUP`` only starts a nested group, so it is kept. A purged member may well have succeeded,
+    so it raises ``InvalidRequest`` instead of being dropped.
     """
     if marked_name[:1] != SKIP_FAILED_MARKER:
         return rows
@@ -196,7 +163,6 @@ def _apply_failure_policy(marked_name: str, rows: Rows) -> Rows:
 
 @contextmanager
 def _errors_for_argument(name: str) -> Iterator[None]:
-    """Prefix the message of an ``InvalidRequest`` with the argument's name."""
     try:
         yield
     except InvalidRequest as error:

@@ -73,17 +73,13 @@ class ResultConverter:
         return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
-        """Return the ways to build the type ``hint`` from a list of results, each with a factory and the item types.
-
-        A union has one way for each suitable member. The result is cached.
-        """
+        """Return the cached result of ``find_list_shapes``."""
         cached = self._list_shapes.get(id(hint))
         if cached is None:
             cached = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)
         return cached[1]
 
     def _convert_list(self, results: list[MemberResult], shape: ListShape) -> Any:
-        """Convert a group's results and build the declared collection from them."""
         if shape.is_fixed_length and len(results) != len(shape.item_types):
             raise InvalidRequest(
                 f"is declared with {len(shape.item_types)} items, but the group has {len(results)} results"
@@ -113,6 +109,5 @@ class ResultConverter:
 
 
 def _accepts_error(hint: Any) -> bool:
-    """Return whether a ``RemoteError`` is a valid value for this type."""
     hint = unwrap_hint(hint)
     return is_untyped(hint) or hint is RemoteError or (is_union(hint) and any(map(_accepts_error, union_members(hint))))

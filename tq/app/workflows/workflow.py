@@ -99,7 +99,6 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
     _outstanding_in: tuple[bytes, int] | None = None
 
     def __init__(self, nodes: Nodes) -> None:
-        # Each node is one task call or group. Nodes refer to each other by their index in this tuple.
         self.nodes = nodes
 
     def __repr__(self) -> str:
@@ -160,8 +159,7 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
             for node in step.nodes:
                 if isinstance(node, TaskNode) and node.after is None:
                     _reject_promise(node.task, f"follow {self.name} in a chain")
-            # Append the other workflow's tasks and groups (nodes). Their references to each other move by `offset`, and
-            # those without a dependency now wait for this workflow's last node to succeed.
+            # The appended nodes that have no dependency now wait for this workflow's last node to succeed.
             offset, after = len(self.nodes), (self.last, SUCCESS)
             return type(step)((*self.nodes, *[node.shift(offset, after) for node in step.nodes]))
         task = _require_task(step, "then()", f"follow {self.name} in a chain")
@@ -519,9 +517,8 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
 def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
     """Combine several workflows (``calls``) into one group.
 
-    A workflow is a flat tuple of nodes, each a task or a group, that refer to each other by index. The result has the
-    nodes of all calls, followed by one node for the group itself. If all calls start with the same nodes, ``prefix``
-    holds those nodes, and they are included only once.
+    The result has the nodes of all calls, followed by one node for the group itself. If all calls start with the same
+    nodes, ``prefix`` holds those nodes, and they are included only once.
 
     The group collects the result of each call's last task (``members``). It only waits for the call's other tasks
     (``intermediate_tasks``). Both kinds get the role ``MEMBER``, which marks every node that is inside a group.
@@ -552,7 +549,6 @@ def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: 
 
 
 def _check_distinct_promises(nodes: list[TaskNode | GroupNode], group_name: str) -> None:
-    """Raise ``InvalidRequest`` if a group contains a promise with the same key twice."""
     ids = set()
     for node in nodes:
         if isinstance(node, TaskNode) and (key := node.promise_key) is not None:
