@@ -144,7 +144,6 @@ class JsonCodec:
             return BYTES, bytes(value)
         try:
             converter = self._result_converters.get(hint)
-            # Values of the `passthrough_types` need no conversion.
             return JSON, _dumps_checked(
                 value if value.__class__ in converter.passthrough_types else converter.to_json(value)
             )
@@ -158,7 +157,6 @@ class JsonCodec:
             InvalidRequest: The data is not JSON or does not match the type hint. The message identifies the argument
                 and the field.
         """
-        # `Hints` holds parameter types, so `data` is a call's arguments.
         if hint.__class__ is Hints:
             return self._decode_call(data, content_type, hint)
         if content_type == BYTES or (hint is bytes and content_type != JSON):
@@ -215,7 +213,6 @@ class JsonCodec:
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
         """Deserialize a payload into arguments by name. Unknown names are kept, so that binding can report them."""
         cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
-        # The function's only parameter is declared as `bytes`, and receives the payload unchanged.
         if cache.is_raw_bytes:
             self._check_raw(content_type, "payload")
             return {next(iter(hints)): data}
@@ -237,7 +234,6 @@ class JsonCodec:
                     if name not in hints:
                         continue
                     converter = converters[name] = build_converter(hints[name], self._options)
-                # Values of the `passthrough_types` need no conversion.
                 if value.__class__ not in converter.passthrough_types:
                     arguments[name] = converter.from_json(value)
             return arguments
@@ -252,10 +248,6 @@ class JsonCodec:
     # ---- Caches --------------------------------------------------------------------------------------
 
     def _create_argument_cache(self, hints: Hints) -> _ArgumentCache:
-        """Create and store the cache of converters for one function's arguments. Converters are added on first use.
-
-        A function always passes the same ``hints`` object, so the cache is stored under that object's ``id``.
-        """
         _clear_if_full(self._argument_caches)
         cache = self._argument_caches[id(hints)] = _ArgumentCache(
             hints, is_raw_bytes=_is_raw_bytes(hints), converters={}
@@ -360,7 +352,6 @@ def _dumps_checked(json_value: Any) -> bytes:
 
 
 def _check_writable(label: str, json_value: Any) -> None:
-    """Raise ``InvalidRequest`` if the JSON encoder rejects this value."""
     try:
         _dumps_checked(json_value)
     except ConversionError as error:
@@ -406,15 +397,10 @@ def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
 
 
 def _is_raw_bytes(hints: Hints) -> bool:
-    """Return whether the function's only parameter is declared as ``bytes``, so that its payload bypasses JSON."""
     return len(hints) == 1 and next(iter(hints.values())) is bytes
 
 
 def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
-    """Return the single ``bytes`` argument of a call.
-
-    Raises ``InvalidRequest`` if it is missing or has another type.
-    """
     name = next(iter(hints))
     value = arguments.get(name)
     if isinstance(value, (bytes, bytearray, memoryview)):

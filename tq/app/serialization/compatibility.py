@@ -84,7 +84,6 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
     accepted_kinds = {list} if accepted_shapes else _json_kinds(accepted)
     if returned_kinds is None or accepted_kinds is None:
         return True
-    # Some kinds also accept others (`_ACCEPTED_KINDS`). For example, a float accepts an integer.
     if not any(
         kind == accepted_kind or kind in _ACCEPTED_KINDS.get(accepted_kind, ())
         for kind in returned_kinds
@@ -99,8 +98,7 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
 def _are_items_compatible(returned: ListShape, accepted: ListShape, depth: int) -> bool:
     """Return whether two list-like types have compatible lengths and item types.
 
-    A fixed-length type, such as ``tuple[int, str]``, has one item type per position. Any other list has a single item
-    type. ``depth`` is the current nesting depth, which limits the recursion.
+    A fixed-length type, such as ``tuple[int, str]``, has one item type per position. Any other list has only one.
     """
     if not accepted.is_fixed_length:
         return all(
@@ -172,7 +170,6 @@ def _json_kind_of_value(value: Any) -> Any:
     if isinstance(value, enum.Enum):
         value = value.value
         return value.__class__ if value.__class__ in SCALAR_TYPES else str
-    # `_SPECIAL_KINDS` has the classes with a special encoding, such as a timedelta, which is written as a float.
     return _SPECIAL_KINDS.get(value.__class__, value.__class__)
 
 

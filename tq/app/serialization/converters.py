@@ -125,11 +125,9 @@ class ScalarConverter(Converter):
     """
 
     def __init__(self, declared: Iterable[type]) -> None:
-        """Create the converter for the union of the ``declared`` classes."""
         types = set(declared)
         # The declared type, for error messages.
         self._name = " or ".join("None" if cls is NONE else cls.__name__ for cls in SCALAR_TYPES if cls in types)
-        # As in Python's typing rules, `float` also accepts an `int`, and `int` also accepts a `bool`.
         if float in types:
             types.add(int)
         if int in types:
@@ -252,7 +250,6 @@ class EnumConverter(AtomConverter):
 
     def to_json(self, value: Any) -> Any:
         check_instance(value, self._cls, self._cls.__name__)
-        # `_by_name` holds the members whose values JSON cannot represent.
         return value.name if value.name in self._by_name else value.value
 
     def coerce(self, value: Any) -> Any:
@@ -266,7 +263,6 @@ class EnumConverter(AtomConverter):
 
     def from_json(self, data: Any) -> Any:
         """Return the enum member with this value, or with this name if the member's value is not valid JSON."""
-        # For an enum that inherits from `str`, `int` or `float`, first check the type of the value.
         if self._scalar is not None:
             self._scalar.from_json(data)
         try:
@@ -310,7 +306,6 @@ class LiteralConverter(AtomConverter):
         return self._look_up(self._value_by_json, data)
 
     def _look_up(self, table: dict[tuple[type, Any], Any], value: Any) -> Any:
-        """Look up a value together with its class, because ``1 == True``."""
         try:
             return table[value.__class__, value]
         except (KeyError, TypeError):
@@ -369,8 +364,6 @@ class SequenceConverter(Converter):
         return values if converted is items else [list(islice(remaining, len(value))) for value in values]
 
     def _convert_items(self, convert: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
-        """Convert each item. An error gets the item's index added to its location."""
-        # Skip the loop if no item has a class that needs conversion.
         if self._item.passthrough_types.issuperset(map(type, items)):
             return list(items)
         converted: list[Any] = []
@@ -432,7 +425,6 @@ class TupleConverter(Converter):
         return self._factory(self._convert_items([converter.from_json for converter in self._parts], data))
 
     def _convert_items(self, convert: list[Callable[[Any], Any]], items: Sequence[Any]) -> list[Any]:
-        """Check the tuple's length, and convert each item with the function for its position."""
         if len(items) != len(convert):
             raise ConversionError(f"must have {len(convert)} items to match {self._name}, not {len(items)}")
         return [
@@ -461,7 +453,6 @@ class MappingConverter(Converter):
         self.has_user_class = key.has_user_class or item.has_user_class
 
     def to_json(self, value: Any) -> Any:
-        """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""
         if self._is_flat(value):
             return value.copy()
         if value.__class__ is not dict:
@@ -478,7 +469,6 @@ class MappingConverter(Converter):
         return coerce_dict(value, map(self._key.coerce, value), map(self._item.coerce, value.values()))
 
     def from_json(self, data: Any) -> Any:
-        """Build the mapping from a JSON object, or from the tagged list of pairs that is used for non-string keys."""
         if self._factory is None and self._is_flat(data):
             return data.copy()
         _check_json_type(data, dict, self._name)
@@ -511,7 +501,6 @@ class MappingConverter(Converter):
     def _convert_entries(
         self, convert_key: Callable[[Any], Any], convert_item: Callable[[Any], Any], rows: Iterable[tuple[Any, Any]]
     ) -> list[tuple[Any, Any]]:
-        """Convert each key and value, except those whose class needs no conversion, and return the pairs."""
         passthrough_keys, passthrough_items = self._key.passthrough_types, self._item.passthrough_types
         converted = []
         for key, item in rows:
@@ -576,15 +565,13 @@ _MISSING: Final = object()
 
 
 class RecordConverter(ClassConverter):
-    """The converter for a dataclass or attrs class, which is written as an object with one key per constructor
-    argument.
+    """The converter for a dataclass or attrs class, which is written with one key per constructor argument.
 
     A field with ``init=False`` is written only if the constructor would not reproduce its value.
     """
 
     def __init__(self, cls: type, name: str, fields: Sequence[RecordField], *, tag_unions: bool) -> None:
         super().__init__(cls, name, tag_unions=tag_unions)
-        # `argument` is the field's constructor parameter. A field with `init=False` has none, and is set afterwards.
         self._init_fields = [field for field in fields if field.argument is not None]
         self._post_init_fields = [field for field in fields if field.argument is None]
         self._names = {field.name for field in fields}
@@ -610,10 +597,6 @@ class RecordConverter(ClassConverter):
         return list(map(dict, map(zip, repeat(columns), zip(*columns.values(), strict=True))))
 
     def to_json(self, value: Any) -> Any:
-        """Return the instance's fields as a JSON object.
-
-        A field with ``init=False`` is included only if rebuilding the instance gives that field a different value.
-        """
         if value.__class__ is not self.cls:
             check_instance(value, self.cls, self.cls.__name__)
         data: dict[str, Any] = {}
@@ -704,7 +687,6 @@ class TypedDictConverter(Converter):
         converted = {}
         for name, value in entries.items():
             converter = self._converters[name]
-            # Values of the `passthrough_types` need no conversion.
             converted[name] = (
                 value
                 if value.__class__ in converter.passthrough_types
@@ -718,7 +700,6 @@ class ForwardConverter(Converter):
 
     def __init__(self, *, has_user_class: bool) -> None:
         self.has_user_class = has_user_class
-        # This is only a placeholder until the real converter has been built.
         self.target: Converter = self
 
     def to_json(self, value: Any) -> Any:
@@ -735,7 +716,6 @@ class ForwardConverter(Converter):
 
 
 def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
-    """Convert a container's child. An error gets ``key`` added to its location."""
     try:
         return convert(child)
     except ConversionError as error:

@@ -54,7 +54,6 @@ def build_schema(hint: Any, depth: int = DEPTH_MAX) -> Schema:
     if has_fixed_fields(cls):
         return _model_schema(cls, depth)
     if is_record(cls):
-        # Only the fields that the constructor accepts are listed.
         fields = [
             (name, is_required)
             for name, init_parameter, is_required in record_fields(cls)

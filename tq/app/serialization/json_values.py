@@ -87,7 +87,6 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
 
 
 def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
-    """Return the location and reason of the first item that JSON would not preserve, or None."""
     if SCALARS.issuperset(map(type, items)):
         return None
     for index, item in enumerate(items):
@@ -98,7 +97,6 @@ def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
 
 
 def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None:
-    """Return the first key that is not a string, or the first value that JSON would not preserve, or None."""
     for key in entries:
         if key.__class__ is not str:
             return Problem(
@@ -116,7 +114,6 @@ def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None
 
 
 def _advice_for_value(value: object) -> str:
-    """Return advice for an untyped value that cannot be serialized."""
     if advice := library_advice(value.__class__):
         return advice
     match value:

@@ -37,7 +37,6 @@ def evaluate_annotation(annotation: Any, names: dict[str, Any]) -> Any:
     """
     # ``get_type_hints`` evaluates only an object's annotations, so attach this one to a temporary class.
     holder = type("Holder", (), {"__annotations__": {"hint": annotation}})
-    # A recursive alias still has quoted names afterwards, so ``names`` is attached to resolve them later.
     return _attach_namespace(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
 
 
@@ -70,7 +69,6 @@ def field_types(hint: Any) -> dict[str, Any]:
             and is_type_checking_only(defining_module, error.name)
         )
         raise (ConversionError if is_never_defined else UnresolvedTypeError)(reason) from error
-    # A recursive alias still contains quoted names, so attach the module's names to resolve them later.
     module_names = vars(sys.modules.get(cls.__module__, typing))
     types = {name: _attach_namespace(type_, module_names) for name, type_ in types.items()}
     variables_by_class = _bind_type_variables(hint, {})
@@ -109,9 +107,7 @@ def _bind_type_variables(hint: Any, bindings: dict[Any, TypeVariables]) -> dict[
 
 
 def _declaring_class(cls: type, name: str) -> Any:
-    """Return the class that declares a field. A ``TypedDict`` has no bases at run time, so it declares all of its
-    fields.
-    """
+    """Return the class that declares a field. A ``TypedDict`` has no bases at run time, so it declares them all."""
     return next((base for base in cls.__mro__ if name in annotations_of(base)), cls)
 
 

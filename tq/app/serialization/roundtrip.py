@@ -47,7 +47,6 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
     if original is restored:
         return None
     cls = original.__class__
-    # Fast path: common classes, such as strings and dates, have a key function that proves two values identical.
     fast_key = _FAST_COMPARISON_KEYS.get(cls)
     if fast_key is not None and restored.__class__ is cls and fast_key(original) == fast_key(restored):
         return None
@@ -91,7 +90,6 @@ def _describe_class_change(cls: type, restored_class: type) -> Problem:
 
 
 def _describe_change(original: Any, restored: Any) -> Problem:
-    """Return the problem for a value that does not deserialize to an equal value."""
     if short_repr(original) == short_repr(
         restored
     ):  # This is a masked Pydantic secret, or an object that equals only itself.
@@ -135,7 +133,6 @@ def _comparison_key(value: Any) -> Any:
 
 
 def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem | None:
-    """Return the first difference between the named attributes of an object and its deserialized copy, or None."""
     for name in names:
         value, restored_value = getattr(original, name, _MISSING), getattr(restored, name, _MISSING)
         if value is not restored_value and (problem := find_difference(value, restored_value)) is not None:
@@ -144,7 +141,6 @@ def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem |
 
 
 def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | tuple[Any, ...]) -> Problem | None:
-    """Return the first difference between a sequence and its deserialized copy, or None."""
     if len(original) != len(restored):
         return Problem("", f"{len(original)} items would be deserialized as {len(restored)}")
     if all(map(is_, original, restored)):

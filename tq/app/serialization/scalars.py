@@ -22,8 +22,6 @@ from tq.errors import RemoteError
 
 
 def _require_string(read: Callable[[str], Any]) -> Callable[[Any], Any]:
-    """Wrap a parser so that it rejects JSON values other than strings."""
-
     def read_string(data: Any) -> Any:
         if data.__class__ is not str:
             raise ConversionError(f"must be a string, not {json_type_name(data)} ({short_repr(data)})")
@@ -82,7 +80,6 @@ def _write_timedelta(value: datetime.timedelta) -> Any:
 
 
 def _read_timedelta(data: Any) -> datetime.timedelta:
-    """Read a duration from seconds, or from the tagged components that are used when a float would lose precision."""
     match data:
         case {tags.DAYS_TAG: [int(days), int(seconds), int(microseconds)]}:
             return datetime.timedelta(days, seconds, microseconds)

@@ -94,7 +94,6 @@ class UnionConverter(Converter):
         self.has_user_class = any(member.has_user_class for member in members.values())
 
     def to_json(self, value: Any) -> Any:
-        """Serialize a value. Inside a recursive type, the result of an earlier call for the same object is reused."""
         return self._convert_memoized(self._write, value)
 
     def coerce(self, value: Any) -> Any:
@@ -169,15 +168,12 @@ class UnionConverter(Converter):
             return {TAG_PREFIX + name: data}
 
     def from_json(self, data: Any) -> Any:
-        """Deserialize a value. Inside a recursive type, the result of an earlier call for the same data is reused."""
         return self._convert_memoized(self._read, data)
 
     def _convert_memoized(self, convert: Callable[[Any], Any], value: Any) -> Any:
         """Call ``convert(value)``, or reuse the result or error of an earlier call for the same object.
 
-        In a recursive type, every union member would convert the same nested values again, which takes exponential
-        time. Outcomes are therefore cached per thread while a value of such a type is converted. At other times, there
-        is no cache.
+        There is a cache only inside ``memoize_conversions``.
         """
         memo = getattr(_memo, "outcomes", None)
         if memo is None:
@@ -225,8 +221,7 @@ def memoize_conversions() -> Iterator[None]:
 
 
 def _is_equivalent(value: Any, candidate: Any) -> bool:
-    """Return whether ``candidate``, the result of serializing and deserializing ``value``, is close enough to
-    ``value``.
+    """Return whether ``candidate``, the result of a round trip of ``value``, is close enough to it.
 
     Their contents must be equal, but their classes may usually differ, as a tuple and a list do. There are two
     exceptions: a set must keep its class, and a string must not become an enum member.
