@@ -52,7 +52,6 @@ class Parameters:
         self._is_simple = not self.positional_only and self.var_args is None and self.var_kwargs is None
 
     def _add(self, parameter: inspect.Parameter) -> None:
-        """Register one parameter according to its kind and default."""
         name, kind = parameter.name, parameter.kind
         if kind is parameter.VAR_POSITIONAL:
             self.var_args = name

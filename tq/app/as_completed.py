@@ -124,9 +124,7 @@ class Completed(Generic[T]):
 
     async def __anext__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
-        # Inside a durable task, the wait is recorded in the step history and may suspend the task.
         context = current_durable_context()
-        # This lets a worker warn if all of its slots are waiting for other tasks.
         with waiting_for_tasks():
             handle = await (self._anext_finished() if context is None else arun_effects(self._next_durable(context)))
         if handle is None:
@@ -134,7 +132,6 @@ class Completed(Generic[T]):
         return handle
 
     async def _anext_finished(self) -> TaskHandle[T] | None:
-        """Wait until another task has finished and return its handle, or return None if no task is left."""
         # There is no app if no handles were given.
         if self._app is None:
             return None
@@ -200,8 +197,7 @@ class Completed(Generic[T]):
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
-            # There is nothing to wait for or to record. Yielding an `Effect` runs its first function in blocking code,
-            # and its second function in a coroutine.
+            # There is nothing to wait for or to record.
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
@@ -250,7 +246,6 @@ class Completed(Generic[T]):
         If one has, its handle is put back at the front of ``_ready``, from where the caller takes it.
         """
         try:
-            # Yielding an `Effect` runs its first function in blocking code, and its second function in a coroutine.
             self._ready.appendleft((yield Effect(self.next_ended, self._anext_finished)))
         except _PollOver:  # The interval has passed without a finished task.
             return False
@@ -266,7 +261,6 @@ class Completed(Generic[T]):
         finish yet, so the handle is in either ``_ready`` or ``_unfinished``.
         """
         handle = self._unfinished.pop(id, None)
-        # `_awaited` lists the tasks whose end wakes this task if it is suspended.
         self._awaited.pop(to_bytes("id", id), None)
         if handle is None:
             handle = next(ready_handle for ready_handle in self._ready if ready_handle.id == id)
@@ -280,7 +274,6 @@ class Completed(Generic[T]):
             self._deadline_ms = self._now_ms() + round(self._timeout * 1000)
 
     def _mark_finished(self, id: str) -> None:
-        """Queue a finished task's handle to be returned, and stop waiting for that task."""
         self._ready.append(self._unfinished.pop(id))
         del self._awaited[to_bytes("id", id)]
 

@@ -41,7 +41,6 @@ class AsyncClients:
 
     def current(self) -> AsyncClient | None:
         """Return the client of this thread's event loop, or None."""
-        # Each entry is a pair of a task ID and a client, and the last one is the most recent.
         entries = self._by_thread.get(threading.get_ident())
         return entries[-1][1] if entries else None
 
@@ -61,7 +60,6 @@ class AsyncClients:
         import anyio
 
         thread = threading.get_ident()
-        # Each entry is a pair of the ID of the task that opened a client, and that client.
         entries = self._by_thread[thread]
         task_id = anyio.get_current_task().id
         index = next(
@@ -81,8 +79,7 @@ async def call_inline(function: Callable[[], T]) -> T:
 async def call_in_thread(function: Callable[[], T], *, is_short: bool = False) -> T:
     """Call a blocking client's method in a thread, which stops waiting if the coroutine is cancelled.
 
-    Short requests that tasks make share a limited number of threads, because a task may start thousands of them
-    concurrently. Other calls, such as long waits, are not limited.
+    Only the short requests of tasks share ``REQUEST_THREADS_MAX``. Other calls, such as long waits, are not limited.
     """
     import anyio
     import anyio.to_thread
@@ -100,11 +97,6 @@ async def call_in_thread(function: Callable[[], T], *, is_short: bool = False) -
 
 
 def _shared_limiter() -> Any:
-    """Return the running event loop's limit on concurrent request threads, and create it on first use.
-
-    Each request from a coroutine runs the blocking client in a thread. A task may start thousands of short requests,
-    such as submissions, so those share at most ``REQUEST_THREADS_MAX`` threads.
-    """
     import anyio
 
     variable = _limiter_variable()

@@ -61,7 +61,6 @@ class IncludedModules:
 
 
 def _check_names(include: Iterable[str]) -> tuple[str, ...]:
-    """Return the names as a tuple. Raises ``InvalidRequest`` unless they are a list of absolute module names."""
     requirement = 'must be a list of module names as in an import statement, such as ["shop.tasks"]'
     if isinstance(include, str) or not isinstance(include, Iterable):
         raise InvalidRequest.of("include", include, requirement)
