@@ -5,4 +5,6 @@
 
 Requires Celery 5.5 or a later 5.x. Users import nothing from here, because Celery finds it by the URL's scheme.
 ``tq.contrib.celery`` is different: it emulates Celery's API on tq's own worker, and does not need Celery.
+
+To read the code, start with ``transport.py``.
 """

@@ -19,12 +19,7 @@ _METHODS: Final = ("retry", "replace", "add_to_chord")
 
 
 def exempt_continuations() -> None:
-    """Make Celery's ``retry``, ``replace`` and ``add_to_chord`` publish directly, bypassing the transactional outbox.
-
-    The outbox stores messages in the application's database transaction. If that transaction rolled back, the message
-    would be lost, and the task or chord would never finish. This function has no effect outside a Celery worker, or if
-    the methods are already wrapped.
-    """
+    """Wrap the methods. This has no effect outside a Celery worker, or if they are already wrapped."""
     if "celery.worker" not in sys.modules:
         return
     from celery.app.task import Task
@@ -36,11 +31,6 @@ def exempt_continuations() -> None:
 
 
 def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of Celery's ``Task`` so that it publishes directly to the broker.
-
-    Without the wrapper, the message could be written to the transactional outbox, where a rollback would discard it.
-    """
-
     @wraps(original)
     def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         # An eager task publishes nothing, and runs its retry or replacement inside this call. The tasks that this code
@@ -50,6 +40,5 @@ def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
         with use_outbox(None):
             return original(task, *args, **kwargs)
 
-    # This marker prevents the method from being wrapped twice.
     vars(method)["bypasses_tq_outbox"] = True
     return method

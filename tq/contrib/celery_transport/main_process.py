@@ -68,17 +68,13 @@ class WorkerLifecycle(worker.Worker):
             super().__init__(**kwargs)
 
     def on_before_init(self, quiet: bool = False, **kwargs: Any) -> None:
-        """Prepare Celery's task tracing and send its ``celeryd_init`` signal. Celery's worker constructor calls this
-        first.
-        """
+        """Prepare Celery's task tracing and send ``celeryd_init``. Celery's worker constructor calls this first."""
         self.quiet = quiet
         trace.setup_worker_optimizations(self.app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=kwargs)
 
     def setup_logging(self, colorize: bool | None = None) -> Any:
-        """Set up logging as Celery does, but name the current task in the records of all loggers, not only task
-        loggers.
-        """
+        """Set up logging as Celery does, but name the current task in the records of all loggers."""
         result = super().setup_logging(colorize)
         task_formatters = [
             handler.formatter for handler in logging.getLogger("celery.task").handlers if handler.formatter
@@ -327,11 +323,7 @@ class ForkLoop:
             os.waitpid(pid, 0)
 
     def _handle_command(self) -> bool:
-        """Handle one command from the worker. Returns False if the worker has closed the socket.
-
-        ``START`` forks a task process and responds with its process ID. ``READY`` sends Celery's signal that the worker
-        is ready. ``LOST`` reports a task whose process died. The remaining command announces a graceful shutdown.
-        """
+        """Handle one command from the worker. Returns False if the worker has closed the socket."""
         message, descriptors = _read_message(self._control)
         if message is None:
             return False
@@ -382,7 +374,6 @@ class ForkLoop:
 
     def _reap(self) -> None:
         """Collect the child processes that have exited, and send each task process's exit code to the worker."""
-        # Some short-lived children only log a task whose process died. Keep those that are still running.
         self._lost_task_logger_pids = [pid for pid in self._lost_task_logger_pids if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)

@@ -36,21 +36,17 @@ class OutboxChords:
     def set_size(self, group_id: str, size: int) -> tuple[int, Any] | None:
         """Add a chord's size and member list to its messages that are not written yet, and return both values.
 
-        A worker will store the values in the result backend, which needs them to detect the end of the chord. Return
-        None if the chord is not being written to an outbox.
+        Return None if the chord is not being written to an outbox.
         """
         body = self._open.get(group_id)
         if body is None or _CHORD_STATE_KEY not in body:
             return None
-        # Each member's message has a shallow copy of the chord's final task (``body``), and all copies share this list.
-        # Filling the list in place therefore updates every message.
         body[_CHORD_STATE_KEY][:] = [size, body.tq_members]
         return get_state(body)
 
 
 def clear_state(body: Any) -> None:
-    """Remove the chord size and member list that an earlier write to an outbox left in ``body``, the chord's final
-    task.
+    """Remove the chord size and member list that an earlier write to an outbox left in ``body``.
 
     An application can reuse the same signature for a chord that is sent without an outbox.
     """
@@ -58,10 +54,6 @@ def clear_state(body: Any) -> None:
 
 
 def get_state(body: Any) -> tuple[int, Any] | None:
-    """Return the chord size and the serialized member list that a message carries, or None if it carries neither.
-
-    ``body`` is the chord's final task, of which each member's message has a copy. ``OutboxChords.set_size`` adds the
-    two values to it.
-    """
+    """Return the chord size and the serialized member list that a message carries, or None if it carries neither."""
     state = body.get(_CHORD_STATE_KEY) if body else None
     return (state[0], state[1]) if state else None

@@ -14,20 +14,12 @@ from celery.result import AsyncResult, ResultSet
 
 
 def batch_parent_checks(app: Any) -> None:
-    """Make a Celery app read the states of a result's parent tasks in batches, instead of one request per parent.
-
-    ``AsyncResult.get()`` reads those states in order to raise the error of a failed parent. The method that does so is
-    replaced on the app's own subclass of ``AsyncResult``, so other apps are not affected.
-    """
+    """Replace the check on the app's own subclass of ``AsyncResult``, so that other apps are not affected."""
     app.AsyncResult._maybe_reraise_parent_error = _raise_parent_error
 
 
 def _raise_parent_error(result: Any) -> None:
-    """Raise the error of a failed parent task as Celery does, but without one request per parent.
-
-    The ``reading_ahead`` block of tq's result backend fetches the parents' states in batches, and answers Celery's
-    individual reads from them.
-    """
+    """Raise the error of a failed parent task as Celery does, but without one request per parent."""
     reading_ahead = getattr(result.backend, "reading_ahead", None)  # The task may use another result backend.
     with nullcontext() if reading_ahead is None else reading_ahead(list(_iter_unfinished_ids(result._parents()))):
         AsyncResult._maybe_reraise_parent_error(result)

@@ -67,9 +67,6 @@ class PingResponder:
                 self._stopped.wait(RETRY_S)
 
     def _serve(self) -> None:
-        """Connect to the broker, and pass Celery's remote control messages to ``_on_message`` until the responder is
-        stopped.
-        """
         with self._app.connection_for_read() as connection:
             self._node.channel = connection.channel()
             self._node.listen(callback=self._on_message).on_decode_error = _report_malformed

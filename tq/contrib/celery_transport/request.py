@@ -91,9 +91,7 @@ class Request(request.Request):
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        """Note the task's error for reporting to the tq broker, let Celery handle the failure, and mark the task as
-        finished.
-        """
+        """Note the task's error, let Celery handle the failure, and mark the task as finished."""
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, NON_FAILURE_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
@@ -130,11 +128,7 @@ class Request(request.Request):
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        """Let Celery handle an exceeded time limit.
-
-        A hard limit ends the task. In that case, also note the error and mark the task as finished, so that the failure
-        is reported to the tq broker.
-        """
+        """Let Celery handle an exceeded time limit. A hard limit also fails and finishes the task."""
         if self._delivery is not None and not soft:
             self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:
@@ -144,10 +138,6 @@ class Request(request.Request):
                 self._finish_delivery()
 
     def _finish_delivery(self) -> None:
-        """Record that Celery has finished running the task, so that its outcome can be reported to the tq broker.
-
-        There is no ``_delivery`` if the message came from another broker.
-        """
         if self._delivery is not None:
             self._delivery.finish()
 

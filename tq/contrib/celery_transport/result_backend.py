@@ -9,6 +9,9 @@
 - **Missing results.** If the broker ends a task, nothing is stored until a worker handles its notice (``endings.py``),
   and older brokers send none. Meanwhile, its state is inferred from the tq task, unless the task ignores its result.
   The result that a notice stores is valid only while the tq task keeps its state, because ``tq retry`` can revive it.
+
+A change to the store is ``(operation, key, value, time to live)``, optionally followed by a rank (``RANKS``). A removal
+ignores the value and the time. The operation "count" gives each distinct value the next number, starting at 1.
 """
 
 from __future__ import annotations
@@ -120,7 +123,6 @@ class Results(KeyValueStoreBackend):
     # ---- the key-value store interface -------------------------------------------------------------
 
     def get(self, key: str) -> bytes | None:
-        """Return a key's value in the cluster's key-value store (whose entries are called notes), or None."""
         _index, (value,) = self.client.get_key_values([key])
         return value
 
@@ -128,15 +130,12 @@ class Results(KeyValueStoreBackend):
         return self._read_keys(self.client, keys)[1]
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Store a value with Celery's expiry time in the cluster's key-value store, whose entries are called notes."""
         self.client.update_key_values([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
-        """Store a task's state or a group in the cluster's key-value store, with the expiry time for that state.
+        """Store a task's state or a group, with the rank and the expiry time of that state.
 
-        Writes can arrive out of order, and a late RETRY must not overwrite SUCCESS. Each write therefore carries a
-        rank, which is higher for final states, and the store never replaces a value of a higher rank. If a finished
-        task really starts again, its final state is removed first, so that STARTED can be stored.
+        If a finished task really starts again, its final state is removed first, so that STARTED can be stored.
         """
         if state not in states.READY_STATES and state != states.STARTED and self._has_valid_notice_state(key):
             return
@@ -192,8 +191,6 @@ class Results(KeyValueStoreBackend):
         self.set(self.get_key_for_task(task_id), b"")
 
     def delete(self, key: str) -> None:
-        """Delete a key from the cluster's key-value store, whose entries are called notes."""
-        # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
         self.client.update_key_values([("remove", key, None, 0)])
 
     def expire(self, key: str, value: float | None) -> None:
@@ -250,7 +247,6 @@ class Results(KeyValueStoreBackend):
             outbox_chords.clear_state(body)
             body.pop(CALL_KEY, None)
         key = self.get_key_for_chord(group) + CALLS_SUFFIX
-        # The "count" operation gives each distinct identifier the next number, starting at 1.
         (call,) = self.client.update_key_values([("count", key, _identify_call(group), self._chord_ttl_s)])
         if call > 1:
             body[CALL_KEY] = f".{call}"
@@ -315,27 +311,18 @@ class Results(KeyValueStoreBackend):
 
         The counter under ``key`` gives each distinct ``member`` a number, and the result is stored under that number.
         """
-        # "Notes" are the entries of the cluster's key-value store. The "count" operation returns the member's number.
         (number,) = self.client.update_key_values([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
         data = _to_bytes(self.encode({**meta, "task_id": request.id}))
         self.client.update_key_values([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
     def _delete_chord_only_results(self, key: str, count: int) -> None:
-        """Delete the temporary results that chord members with ``ignore_result`` stored for the chord's body.
-
-        They are in the cluster's key-value store, under the keys from ``{key}.1`` to ``{key}.{count}``.
-        """
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
-            # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
             self.client.update_key_values([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
-        """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID.
-
-        They are in the cluster's key-value store, under the keys from ``{key}.1`` to ``{key}.{count}``.
-        """
+        """Return the results that ``_store_chord_only_result`` has stored, by task ID."""
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
@@ -384,17 +371,12 @@ class Results(KeyValueStoreBackend):
         key-value store supplies the number for that key.
         """
         key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
-        # "Notes" are the store's entries. The "count" operation gives each distinct task ID the next number.
         (number,) = self.client.update_key_values([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
         self.expire(f"{key}.{number}", self._chord_ttl_s)
 
     def _append_added_members(self, group: str, key: str, count: int) -> None:
-        """Add the tasks that joined a chord through ``add_to_chord`` to its stored group, so that its body gets their
-        results.
-
-        Those tasks are stored under the keys from ``{key}.1`` to ``{key}.{count}``.
-        """
+        """Add the tasks from ``add_to_chord`` to the chord's stored group, so that its body gets their results."""
         members = self.restore_group(group, cache=False)
         if members is not None:
             for encoded in filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])):
@@ -537,11 +519,7 @@ class Results(KeyValueStoreBackend):
             self._local.prefetched_states = {}
 
     def _fetch_metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
-        """Read the states of many tasks at once, by task ID. Tasks whose state this process already has are omitted.
-
-        If Celery has stored no final state for a task, one is inferred from the tq task where possible.
-        """
-        # `chord_only_results` has the results of chord members with `ignore_result`, which are not stored normally.
+        """Read the states of many tasks at once, by task ID. Tasks whose state this process already has are omitted."""
         ids = [id for id in task_ids if id not in self._local.chord_only_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
         return self._reconcile(ids, {id: self.decode_result(raw) for id, raw in zip(ids, values, strict=True) if raw})
@@ -554,7 +532,6 @@ class Results(KeyValueStoreBackend):
         return metas | self._infer_outcomes(self.client, unfinished)
 
     def _decode_if_final(self, value: bytes | None) -> dict[str, Any] | None:
-        """Decode a stored state, or return None if it is not a final state."""
         meta: dict[str, Any] | None = self.decode_result(value) if value else None
         return meta if meta and meta["status"] in states.READY_STATES else None
 
@@ -634,7 +611,6 @@ class ThreadState(threading.local):
     on_message: Callable[[dict[str, Any]], object] | None = None
 
     def __init__(self) -> None:
-        # The results of chord members with `ignore_result`, by task ID, while the chord's body is being submitted.
         self.chord_only_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
         self.prefetched_states: dict[str, dict[str, Any]] = {}
@@ -660,7 +636,6 @@ def _drop_outdated(client: Client, metas: dict[str, dict[str, Any]]) -> dict[str
 
 
 def _is_ignored(task: TaskInfo) -> bool:
-    """Return whether the task was sent with ``ignore_result``."""
     try:
         return bool(decode_message(task.payload or b"", task.id)["headers"].get("ignore_result"))
     except DECODING_ERRORS:  # The payload is not a Celery message.
@@ -676,11 +651,7 @@ def _to_bytes(value: str | bytes) -> bytes:
 
 
 def _get_call_group_id(request: Any) -> str:
-    """Return the group ID under which a chord member stores its state. ``request`` is the member's Celery request.
-
-    An application can start the same chord several times with one group ID. To keep their states apart, a later start
-    stores a suffix for that ID in the chord's body, under ``CALL_KEY``.
-    """
+    """Return the group ID under which a chord member stores its state. See ``_apply_chord_incr``."""
     return f"{request.group}{request.chord.get(CALL_KEY, '')}"
 
 

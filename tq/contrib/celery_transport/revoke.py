@@ -66,12 +66,7 @@ def terminate_running(client: Client, id: str, worker: str) -> None:
 
 
 def _revoke(client: Client, id: str) -> None:
-    """Cancel the tq tasks for the Celery task ``id``: its first run and its retries. Running tasks may finish.
-
-    If the brokers know none of them, the task may still be waiting in the application's database (an outbox) to be
-    submitted. A placeholder task is then submitted under the same ID and cancelled. The brokers reject the real task
-    when it arrives, so it can never start.
-    """
+    """Cancel the tq tasks for the Celery task ``id``: its first run and its retries. Running tasks may finish."""
     first_run_id = derive_task_id(id)
     # No tq task ID can be derived from a Celery ID that is not a UUID.
     if first_run_id is None:
@@ -110,8 +105,6 @@ def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
     """
     from celery import current_app
 
-    # Try the lasting queues that this process has declared, then Celery's default queue, and finally a queue that is
-    # named after the placeholder's task type.
     declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]
     for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
         try:

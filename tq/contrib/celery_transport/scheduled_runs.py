@@ -132,12 +132,7 @@ def install() -> None:
 
 
 def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
-    """Record the trace span and Sentry check-in for a scheduled run that is starting, as ``celery beat`` would have
-    done.
-
-    tq's beat scheduler stores the monitoring settings in the message header named ``HEADER``. A task without that
-    header is ignored.
-    """
+    """Record the span and the Sentry check-in of a scheduled run, as ``celery beat`` would have done."""
     request = task.request
     monitoring = getattr(request, HEADER, None)
     if monitoring is None:

@@ -1,5 +1,6 @@
-"""Enforces Celery's time limits without its pool: the soft limit raises in the task, and the hard limit ends the
-process.
+"""Enforces Celery's time limits without its pool.
+
+The soft limit raises in the task, and the hard limit ends the process.
 """
 
 from __future__ import annotations
@@ -54,7 +55,6 @@ class TimeLimits:
 
         The pause lasts at most ``seconds_max``, because the task may hold a lock that the block needs.
         """
-        # With this set, the SIGUSR1 handler waits for `_resumed` instead of raising the soft limit's exception.
         self._pause_s = seconds_max
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         try:
@@ -70,7 +70,6 @@ class TimeLimits:
                 return
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
             waited = self._soft_s
-        # The task may finish just as the hard limit is reached. Whichever thread gets the lock decides the outcome.
         if (
             self._hard_s
             and not self._finished.wait(self._hard_s - waited)

@@ -106,7 +106,6 @@ class Transport(virtual.Transport):
         client.info = self._get_redacted_info  # kombu's own description of the connection would reveal the API key.
         self.priorities = options.get("priorities", "rabbitmq")
         self.state = _STATE  # All connections of this process share their declared exchanges and bindings.
-        # Background threads put received tasks, broadcast messages and errors here, for ``drain_events`` to deliver.
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
         self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
@@ -119,11 +118,9 @@ class Transport(virtual.Transport):
         exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
-        """Return the process ID and the objects that cannot be shared across a fork, creating them again in a new
-        process.
+        """Return the process ID and the objects that cannot be shared across a fork, which a child creates again.
 
-        Those objects are the tq client, the publisher of broadcast messages, and the table of exchange bindings. A
-        server may load an app, publish a message and then fork, and Celery keeps its connections across the fork.
+        A server may load an app, publish a message and then fork, and Celery keeps its connections across the fork.
         """
         pid = os.getpid()
         if self._process_state is None or self._process_state[0] != pid:
@@ -139,11 +136,7 @@ class Transport(virtual.Transport):
         return self._process_state
 
     def _copy_to_durable_queues(self, tq: Client, bindings: Bindings, message: TransientMessage) -> None:
-        """Store a broadcast message, such as a Celery event, in each durable queue that is bound to its exchange.
-
-        Such a message is transient: it normally reaches only the consumers that are listening at that moment. A durable
-        queue, such as an event archive, receives it as a tq task instead.
-        """
+        """Store a transient message as a task in each durable queue on its exchange, such as an event archive."""
         exchange, routing_key, data = message
         # The default exchange, whose name is empty, has no stored bindings.
         for queue in bindings.find_queues(exchange, routing_key) if exchange else ():
@@ -186,9 +179,7 @@ class Transport(virtual.Transport):
         )
 
     def create_client(self) -> Client:
-        """Return a new tq client with this connection's URL, options and TLS settings. ``self.client`` is kombu's
-        object.
-        """
+        """Return a new tq client with the URL, options and TLS settings of kombu's connection, ``self.client``."""
         return create_client(self._url, self.client.transport_options, self.client.ssl)
 
     @property
@@ -259,23 +250,18 @@ class Transport(virtual.Transport):
     def get_subscriber(self, name: str) -> Subscriber:
         """Return the subscriber that receives the messages of the transient queue ``name``, creating it if necessary.
 
-        A transient queue stores nothing, and exists only while its consumer listens. A new subscriber listens on the
-        default exchange (``""``), with the queue's name as the routing key.
+        A new subscriber listens on the default exchange (``""``), with the queue's name as the routing key.
         """
         if name not in self.subscribers:
             self.subscribers[name] = Subscriber(self.tq, name, uuid.uuid4(), {("", name): None})
         return self.subscribers[name]
 
     def unsubscribe(self, name: str) -> bool:
-        """Close a transient queue, which exists only while its consumer listens, and remove its bindings.
-
-        Return False if this connection has no transient queue with that name.
-        """
+        """Close a transient queue and remove its bindings. Return False if this connection has no such queue."""
         subscriber = self.subscribers.pop(name, None)
         if subscriber is None:
             return False
         subscriber.close()
-        # Remember the name, because kombu may ask to delete the queue again.
         self.deleted_queues.append(name)
         DECLARED_QUEUES.pop(name, None)
         self.state.queue_bindings_delete(name)
@@ -300,7 +286,6 @@ class Transport(virtual.Transport):
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         """Make Celery's event loop call ``on_readable`` whenever a received message is waiting in the inbox."""
         loop.add_reader(self.inbox.descriptor, self.on_readable, connection, loop)
-        # A loop that runs in a thread notices a stop request only when it wakes, so wake it regularly.
         self._wakeup_timer = loop.call_repeatedly(WAKEUP_INTERVAL_S, _do_nothing)
 
     def unregister_from_event_loop(self, connection: Transport, loop: Any) -> None:
