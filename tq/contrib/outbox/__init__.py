@@ -12,6 +12,8 @@ A relay sends the committed rows to the brokers. Start your workers with ``--out
 
 The connection must be the one that holds the transaction: a ``sqlite3``, psycopg or Django connection, or a SQLAlchemy
 session or connection. In Django, the ``TQ_OUTBOX`` setting makes the block unnecessary.
+
+To read the code, start with ``writer.py`` and ``relay.py``.
 """
 
 from __future__ import annotations

@@ -149,11 +149,7 @@ def drop(database: Database, row: int) -> int:
 
 
 def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
-    """Run the UPDATE or DELETE statement ``sql`` on outbox rows whose tasks were rejected, and return their number.
-
-    A rejected row has its ``error`` column set. ``row`` is one row's number (``seq``), or ``ALL`` for all rejected
-    rows, which are changed in batches. Raises NotFound if the single row does not exist or was not rejected.
-    """
+    """Run the UPDATE or DELETE statement ``sql`` on the selected rows in batches, and return their number."""
     count = 0
     condition = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
     remaining = condition

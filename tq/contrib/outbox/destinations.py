@@ -98,9 +98,7 @@ class Destinations:
     def find_objection(self, client: Client, destination: str, created_ms: int) -> str | None:
         """Return why an outbox row must not be submitted through ``client``, or None if it may be submitted.
 
-        A row must reach only the cluster for which it was written. ``destination`` holds that cluster's broker
-        addresses. The row may be submitted if it has no destination, or if the addresses belong to the client's
-        cluster.
+        The row may be submitted if it has no destination, or if those addresses belong to the client's cluster.
 
         In two cases that cannot be proven. It is then assumed, and a warning is logged once:
 
@@ -145,7 +143,6 @@ class Destinations:
         if previous_check is not None and previous_check.match is Match.OTHER and match is not Match.SAME:
             # The addresses are known to belong to another cluster, and that stays true while they do not respond.
             match = Match.OTHER
-        # If this cluster was restored from a backup, unreachable addresses may be the ones that it had before.
         restored_ms = restored_at_ms(client, _CHECK_S) if match is Match.UNREACHABLE else None
         if len(self._checks) >= _CACHED_MAX:
             self._checks.clear()
@@ -156,7 +153,6 @@ class Destinations:
 
 
 def _explain(match: Match, destination: str) -> str:
-    """Return the warning that explains why rows for the brokers at ``destination`` stay in the outbox."""
     held = f"rows submitted for the brokers {destination} stay in the outbox"
     if match is Match.OTHER:
         return f"{held}, because those addresses belong to another cluster. Run a relay for that cluster"

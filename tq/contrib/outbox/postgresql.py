@@ -110,10 +110,6 @@ class Watchdog:
         self._thread = None
 
     def _watch(self) -> None:
-        """Check periodically whether the running statement has timed out, and shut down the socket if so.
-
-        This runs on the watchdog's thread until ``close`` is called.
-        """
         while not self._closed.wait(_WATCH_S):
             with self._lock:
                 if self._deadline_ms is not None and self._clock.monotonic_ms() >= self._deadline_ms:
@@ -197,7 +193,6 @@ class Postgresql(Database):
         return True
 
     def _connect(self) -> Any:
-        """Open a connection in autocommit mode, with a time limit for connecting."""
         # Disable psycopg's prepared statements, because a pooler such as PgBouncer may share the server connection.
         options = {"prepare_threshold": None} if self._driver.__name__ == "psycopg" else {}
         try:
@@ -220,7 +215,6 @@ class Postgresql(Database):
         """
         if self._connection is None:
             self._connection = self._connect()
-        # The watchdog shuts down the socket if the statement takes too long.
         with self._watchdog.watching(self.errors), self._connection.cursor() as cursor:
             return execute(cursor, sql, values)
 

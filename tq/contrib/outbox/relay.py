@@ -130,7 +130,6 @@ class Relay:
                 f"invalid polling interval {quote_safely(every)}: `every` must be a positive number of seconds"
             )
         self._target = to
-        # On PostgreSQL, programs rely on prompt delivery whatever `every` is, so the interval has an upper limit.
         self._poll_interval_s = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
         self._clock = RealClock()
         # A unique name, under which this relay holds the lease in the database.
@@ -190,7 +189,6 @@ class Relay:
 
     def stop(self) -> None:
         """Stop after the current batch. This does not wait, and any thread or signal handler may call it."""
-        # Django's commit hook wakes the relays in this set.
         RUNNING_RELAYS.discard(self)
         self._stopped.set()
         # End the relay's sleep between two polls.
@@ -214,7 +212,6 @@ class Relay:
         self._stopped.clear()
         self._thread = threading.Thread(target=self._run, name="tq-outbox", daemon=True)
         self._thread.start()
-        # Django's commit hook wakes the relays in this set, so that new rows are sent immediately.
         RUNNING_RELAYS.add(self)
         return self
 
@@ -253,7 +250,7 @@ class Relay:
                 while (count := self._send_batch()) is not None:
                     handled += count
             except self._database.errors:
-                # Treat the lease that permits sending as lost, so that `_shut_down` does not use the failed database.
+                # ``_shut_down`` must not use the failed database to release the lease.
                 self._lease.forget()
                 raise
             finally:
@@ -261,11 +258,7 @@ class Relay:
         return handled
 
     def _shut_down(self) -> None:
-        """Store the outcome of the last batch, give up the lease that permits sending, and close the database
-        connection.
-
-        Releasing the lease lets another relay take over without waiting for it to expire.
-        """
+        """Store the last batch's outcome, and release the lease so that no relay has to wait for it to expire."""
         try:
             if self._lease.is_held or self._lease.is_requested:
                 with self._database.transaction():
@@ -295,8 +288,6 @@ class Relay:
                 _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S)
             self._check_schema()
             settled_count = self._send_batch()
-            # Only the relay that holds a lease in the database may send. If this relay sent nothing, it may ask for
-            # that lease.
             is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
             self._broker_failures += 1
@@ -344,17 +335,13 @@ class Relay:
         """Let a subclass read the database before each batch, also while the brokers are unavailable."""
 
     def _disconnect(self) -> None:
-        """Close the database connection after an error, and discard the state that a database failover could
-        invalidate.
-        """
-        # Treat the lease that permits sending as lost, so that a shutdown does not wait for the failed database only to
-        # release it.
+        """Close the database connection after an error, and discard the state that a failover could invalidate."""
+        # A shutdown must not wait for the failed database only to release the lease.
         self._lease.forget()
         self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
 
     def _should_log(self, problem: str) -> bool:
-        """Return whether a problem should be logged now, which is at most once per ``LOG_INTERVAL_MS``."""
         now_ms = self._clock.monotonic_ms()
         self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
         if problem in self._logged_ms:
@@ -363,7 +350,6 @@ class Relay:
         return True
 
     def _describe_backlog(self) -> str:
-        """Return text for a log message that states how much is waiting in the outbox, or why that cannot be read."""
         try:
             with self._database.read_only():
                 return f"Outbox: {measure_backlog(self._database)}"
@@ -388,10 +374,9 @@ class Relay:
     # ---- reading and updating rows -------------------------------------------------------------------
 
     def _send_batch(self) -> int | None:
-        """Send the oldest outbox rows to the brokers, if this relay can get the lease that permits sending.
+        """Send the oldest rows, if this relay can get the lease.
 
-        One transaction stores the outcomes of the previous batch, and marks the next batch as possibly sent by setting
-        ``sent_ms``. Return how many rows were sent or rejected, or None if no row can be sent now.
+        Return how many rows were sent or rejected, or None if no row can be sent now.
         """
         if not (self._delivered or self._rejected or self._certainly_unsent or self._has_work()):
             return None
@@ -437,11 +422,7 @@ class Relay:
     def _has_work(self) -> bool:
         """Return whether this relay could send a row now. The check does not write to the database.
 
-        There must be a row that is not being skipped, and no other relay may hold the lease that permits sending.
-
-        This has two side effects. Rows for full queues and for other clusters are skipped for a limited time, and the
-        skips whose time is up are ended. ``_is_holder_skipping_rows`` is set if another relay holds the lease but
-        leaves a row unsent.
+        As side effects, it ends the skips whose time is up and updates ``_is_holder_skipping_rows``.
         """
         now_ms = self._clock.wall_ms()
         self._end_expired_skips(now_ms)
@@ -463,8 +444,8 @@ class Relay:
     def _request_lease(self) -> bool:
         """Ask the active relay to let this relay take over, if it is skipping rows that this relay might send.
 
-        Only the relay that holds a lease in the database sends rows. It skips some rows, such as those for another
-        cluster, which would otherwise never be sent. Return whether this relay is now waiting for the lease.
+        Such rows, for example those for another cluster, would otherwise never be sent. Return whether this relay is
+        now waiting for the lease.
         """
         if not self._is_holder_skipping_rows:
             return False
@@ -476,11 +457,7 @@ class Relay:
         return True
 
     def _build_sendable_condition(self) -> str:
-        """Return the SQL condition that selects the outbox rows that this relay may send now.
-
-        It excludes rows that have an error, rows that are being skipped, and rows that are meant for another cluster.
-        ``_list_skipped_values`` returns the values for its placeholders.
-        """
+        """Return the SQL condition that selects the outbox rows that this relay may send now."""
         skipped = {"queue": self._skipped_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
         rows = f" AND seq NOT IN ({_join_numbers(self._skipped_rows)})" if self._skipped_rows else ""
         return f"error IS NULL{rows}" + "".join(
@@ -488,19 +465,11 @@ class Relay:
         )
 
     def _list_skipped_values(self) -> list[str]:
-        """Return the queues and ``type`` values whose rows are being skipped, as parameters for an SQL query.
-
-        Their order matches the placeholders of ``_build_sendable_condition``.
-        """
+        """Return the values for the placeholders of ``_build_sendable_condition``, in their order."""
         return [*self._skipped_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
-        """Update the outbox table with the outcome of the last batch, within the caller's transaction.
-
-        Delivered rows are deleted, and rejected rows get their error. Before the batch was sent, its rows were marked
-        as possibly sent by setting ``sent_ms``. That mark is removed from the rows that certainly did not reach the
-        brokers.
-        """
+        """Update the outbox table with the outcome of the last batch, within the caller's transaction."""
         run = self._database.run
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
@@ -514,8 +483,7 @@ class Relay:
         self._delivered, self._rejected, self._certainly_unsent = [], {}, []
 
     def _mark_next(self, now_ms: int) -> list[Any]:
-        """Select the oldest sendable rows, up to the batch limits, and mark them as possibly sent by setting
-        ``sent_ms``.
+        """Select the next batch, and mark its rows as possibly sent by setting ``sent_ms``.
 
         If this relay dies while sending, the mark tells the next relay that a row may have reached the brokers. An
         existing mark is kept. Return the rows' column values from before the update, which show whether a row was tried
@@ -543,7 +511,6 @@ class Relay:
         return rows
 
     def _reject_corrupt(self, batch_values: list[Any], now_ms: int) -> list[Row]:
-        """Parse the column values of a batch, reject the corrupt rows, and return the valid ones."""
         rows = []
         for values in batch_values:
             try:
@@ -682,8 +649,7 @@ class Relay:
         )
 
     def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:
-        """Return the rows that are meant for this relay's cluster. The other rows stay in the outbox for their own
-        relays.
+        """Return the rows for this relay's cluster. The other rows stay in the outbox for their own relays.
 
         A row's ``type`` column holds the task type and the addresses of the brokers that the row is meant for. Rows
         with the same value are not selected again for ``RECHECK_MS``.

@@ -57,12 +57,8 @@ class Lease:
     def acquire(self) -> bool:
         """Take or renew the lease, and return whether this relay holds it afterwards.
 
-        A relay is a process that sends the rows of the outbox table to the brokers, and only the lease's holder may
-        send. Row 1 of ``tq_outbox_relay`` is the lease. It can be taken if it has expired, or if its expiry is
-        implausibly far in the future.
-
-        Row 2, if present, names a relay that has requested the lease. A holder that has had the lease for
-        ``HANDOVER_AFTER_MS`` hands it over to that relay.
+        The lease can be taken if it has expired, or if its expiry is implausibly far in the future. A holder that has
+        had it for ``HANDOVER_AFTER_MS`` hands it over to a relay that has requested it.
         """
         now_ms, was_held = self._clock.wall_ms(), self.is_held
         self._run(
@@ -83,7 +79,6 @@ class Lease:
         if not was_held:
             self._acquired_ms = self._clock.monotonic_ms()
         self.is_requested = False
-        # This relay had requested the lease and now holds it, so delete its request.
         if holders.get(_REQUEST_ROW) == self._name:
             self._withdraw()
         elif _REQUEST_ROW in holders and self._clock.monotonic_ms() - self._acquired_ms >= HANDOVER_AFTER_MS:
@@ -98,14 +93,11 @@ class Lease:
         return self.is_held
 
     def has_request(self) -> bool:
-        """Return whether any relay has asked the holder to hand the lease over. Such a request is the row with ID 2."""
+        """Return whether any relay has asked the holder to hand the lease over."""
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:
-        """Ask the relay that holds the lease to hand it over, unless another relay has asked first.
-
-        A request is a second row in the lease table, with the name of the requesting relay.
-        """
+        """Ask the relay that holds the lease to hand it over, unless another relay has asked first."""
         # This update changes nothing, but it locks the lease's row (ID 1), so that two relays cannot both add a
         # request.
         self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")
@@ -118,11 +110,7 @@ class Lease:
         self._hold_until(self._clock.wall_ms() + IDLE_MS)
 
     def release(self) -> None:
-        """Give up the right to send outbox rows, so that another relay process can take over immediately.
-
-        If this relay holds the lease, its expiry time is set to 0. If it has asked the holder for the lease, that
-        request is deleted.
-        """
+        """Give up the lease and any request for it, so that another relay can take over immediately."""
         self._hold_until(0)
         if self.is_requested:
             self._withdraw()
@@ -132,11 +120,9 @@ class Lease:
         self.is_held = self.is_requested = False
 
     def _withdraw(self) -> None:
-        """Delete this relay's request for the lease, if it has made one. The request is the row with ID 2."""
         self._run("DELETE FROM tq_outbox_relay WHERE id = 2 AND holder = ?", self._name)
 
     def _hold_until(self, until_ms: int) -> None:
-        """Set the expiry time of the lease (the row with ID 1), provided that this relay still holds it."""
         self._run("UPDATE tq_outbox_relay SET until_ms = ? WHERE id = 1 AND holder = ?", until_ms, self._name)
 
     def _read_holders(self) -> dict[int, str]:
