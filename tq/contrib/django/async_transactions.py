@@ -54,12 +54,7 @@ class ConnectionHandle:
         return None
 
     def run_blocking(self, action: Callable[[], None]) -> None:
-        """Call ``action`` in a thread where Django allows it to use the connection, and wait for it.
-
-        If the connection's thread is waiting in ``async_to_sync``, its ``executor`` runs the action. If the connection
-        belongs to this thread but a running event loop hides it (``is_hidden``), a helper thread runs the action,
-        because Django forbids blocking queries on an event loop. Any other connection is used directly.
-        """
+        """Call ``action`` in a thread where Django allows it to use the connection, and wait for it."""
         if self.executor is not None:
             _run_in(self.executor, action)
         elif self.is_hidden:
@@ -75,10 +70,7 @@ class ConnectionHandle:
 
 
 def track_connections() -> None:
-    """Start recording which thread owns each Django database connection, including those that are already open.
-
-    Django hides a thread's connections from coroutines. The record lets a coroutine find its caller's transaction.
-    """
+    """Start recording which thread owns each Django database connection, including those that are already open."""
     connection_created.connect(_record)
     for connection in connections.all(initialized_only=True):
         _record(connection)

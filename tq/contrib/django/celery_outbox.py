@@ -55,7 +55,6 @@ def _wrap_with_outbox(original: Callable[..., None], immediate: str) -> Callable
         with use_outbox(outbox):
             getattr(task, immediate)(*args, **kwargs)
 
-    # Mark the wrapper, so that `patch_celery` does not wrap the method twice.
     vars(on_commit)["uses_tq_outbox"] = True
     return on_commit
 

@@ -17,11 +17,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 
 def _import_framework() -> Any:
-    """Import Django's task framework, which is either ``django.tasks`` or its backport ``django_tasks``.
-
-    If the backport is in ``INSTALLED_APPS``, only the backport is tried. Raises ImproperlyConfigured if no framework is
-    found.
-    """
     has_backport = any(app.partition(".")[0] == "django_tasks" for app in settings.INSTALLED_APPS)
     for name in ("django_tasks",) if has_backport else ("django.tasks", "django_tasks"):
         try:

@@ -66,7 +66,6 @@ class DjangoDatabase(Database):
         return bool(wrapper.in_atomic_block or (wrapper.connection is not None and not wrapper.autocommit))
 
     def run(self, sql: str, *values: Any) -> list[Any]:
-        """Execute one SQL statement with the parameters ``values``, connecting first if necessary. Return its rows."""
         with self._connected(), self._wrapper.cursor() as cursor, self._wrapper.wrap_database_errors:
             return execute(cursor, sql, values)
 
