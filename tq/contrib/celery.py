@@ -294,7 +294,6 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""
-        # ``find_import_path`` returns the module and the name. Pickle needs only the name.
         return find_import_path(self, (self.__module__, self.__qualname__))[1]
 
     @property
@@ -392,7 +391,6 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
     @property
     def request(self) -> Request:
         """The current attempt's ``Request``. In a direct call, ``called_directly`` is true and ``id`` is None."""
-        # ``depth`` is above 0 while this thread is calling the task directly, as in ``add(1, 2)``.
         if not getattr(self._direct_calls, "depth", 0):
             try:
                 return Request(current())

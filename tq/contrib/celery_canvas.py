@@ -59,9 +59,7 @@ class Canvas(CeleryEmulation):
         return flow
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return this canvas as a workflow, without its error handlers. It runs after the workflow ``before``, if
-        given.
-        """
+        """Return this canvas as a workflow that runs after ``before``, without its error handlers."""
         raise AssertionError(f"{type(self).__name__} must implement _build_workflow()")
 
     def __or__(self, other: Canvas) -> Canvas:
@@ -164,11 +162,6 @@ class Signature(Canvas):
         return self.task.with_options(self.options)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return a workflow that runs this call after the workflow ``before``, if that is given.
-
-        The call receives the result of ``before`` as its first argument, unless the signature is immutable (``si``).
-        """
-        # The tq task, with this signature's options applied.
         task = self.bound()
         if before is None:
             return task.task(*self.args, **self.kwargs)
@@ -186,7 +179,6 @@ class chain(Canvas):  # The lower-case names match Celery's.
         self.tasks = _normalize_members(steps)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return a workflow that runs the chain's tasks in order, after the workflow ``before`` if that is given."""
         for step in self.tasks:
             before = step.flow(before)
         assert before is not None
@@ -201,7 +193,6 @@ class group(Canvas):
         self.tasks = _normalize_members(tasks)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return a workflow that runs the members concurrently, after the workflow ``before`` if that is given."""
         flows = [task.flow(before) for task in self.tasks]
         # Each member's workflow starts with the tasks of ``before``, which the group includes only once. With the
         # policy "stop", a failed member fails the group.
@@ -220,7 +211,6 @@ class chord(Canvas):
         self.body = body
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return a workflow that runs ``before`` (if given), then the chord's header group, and then its body."""
         if self.body is None:
             raise InvalidRequest("a chord needs a body. Write `chord(header, body)` or `chord(header)(body)`")
         return self.body.flow(self.header.flow(before))

@@ -260,7 +260,6 @@ def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:
 
 
 def _iter_nested_members(client: Client, group: str) -> Iterator[TaskInfo]:
-    """Yield the group's tasks, including those of nested groups."""
     for info in _iter_members(client, group):
         # Only a group has member counts, so this is a task.
         if info.members is None:

@@ -9,6 +9,8 @@ async def answer(question: str) -> str:
 ```
 
 Outside a task, no results are stored. Requires Pydantic AI: ``pip install 'pydantic-ai-slim>=2.82,<3'``.
+
+To read the code, start with ``capability.py``.
 """
 
 from tq.contrib.pydantic_ai.capability import Steps

@@ -47,9 +47,7 @@ class StepBackend(DurableOperationBackend[Any]):
         return {}
 
     def registrations(self) -> Sequence[Callable[..., object]]:
-        """Return nothing to register. Pydantic AI asks for this because other engines must declare their steps in
-        advance.
-        """
+        """Return nothing, because only other engines must declare their steps in advance."""
         return ()
 
 
@@ -144,7 +142,6 @@ class _BoundOperation:
         step: AsyncStep[[], Any] = AsyncStep(call_as_durable_unit, lambda: key, name=name, second_key=position)
         stored = await (record_if_no_nested_operations(step, call) if is_output and is_ordinary_task else step())
         payload = records.unpack_tool_result(stored)
-        # If the tool has not run, the result was replayed, so add the token usage that was stored with it.
         if (usage := payload.pop("usage", None)) is not None and not has_run:
             ctx.usage.incr(records.CODEC.load(RunUsage, usage))
         return payload

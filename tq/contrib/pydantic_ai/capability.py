@@ -166,7 +166,6 @@ class Steps(BaseDurabilityCapability[Any]):
             super()._bind_models(agent)
 
     def _model_id_for_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> str:
-        """Return the ID by which the step for this request refers to its model. This overrides a Pydantic AI hook."""
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
@@ -198,7 +197,6 @@ class Steps(BaseDurabilityCapability[Any]):
         return await super()._resolve_model_for_request(model_id, run_context)
 
     def _model_stream_event_handler(self) -> Callable[..., Awaitable[None]]:
-        """Return the callback for a streamed model response, which publishes the text as the task's partial results."""
         return _stream_text
 
 
@@ -210,7 +208,6 @@ async def _stream_text(_ctx: RunContext[Any], events: AsyncIterable[Any]) -> Non
 
 
 def _extract_text(event: Any) -> str:
-    """Return the text that a stream event adds to the model's response."""
     match event.event_kind:
         case "part_start" if event.part.part_kind == "text":
             return str(event.part.content)

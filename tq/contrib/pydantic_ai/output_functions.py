@@ -65,7 +65,6 @@ class _OutputToolset(ExternalToolset[Any]):
         self._ctx = ctx
         self._codec = codec
         self._is_durable = is_durable  # Whether the running task was declared with `@app.durable_task`.
-        # In any other task, this receives the function's return value, which is then used instead of a decoded copy.
         self.original_results: list[Any] = []
 
     async def call_tool(
@@ -77,7 +76,6 @@ class _OutputToolset(ExternalToolset[Any]):
         continues with the value in ``original_results``, so the function runs again on a replay.
         """
         value = await self._call(ctx)
-        # `_is_durable` is true in an `@app.durable_task`. Any other task continues with the original value.
         if not self._is_durable:
             self.original_results.append(value)
         try:
@@ -113,15 +111,13 @@ class _OutputToolset(ExternalToolset[Any]):
                 raise ModelRetry(error.__cause__.message) from error
             raise
         finally:
-            # Move the new messages to the step, which stores them and then returns them to the run.
             for message in [message for message in pending if message.enqueue_id not in earlier_ids]:
                 self._ctx.dequeue(message.enqueue_id)
                 step_ctx.enqueue(*message.messages, priority=message.priority, placement=message.placement)
 
 
 async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
-    """Return the stored result of ``step``. If there is none, call ``function`` and store its result where that is
-    safe.
+    """Return the stored result of ``step``, or else call ``function`` and store its result where that is safe.
 
     The function runs outside the step, so it may start durable operations such as other steps. A replay has to repeat
     those operations, so in that case no result is stored and the replay calls the function again.
@@ -164,7 +160,6 @@ def _pack(codec: Codec, value: Any) -> list[Any]:
 
 
 def _unpack(codec: Codec, packed: list[Any]) -> Any:
-    """Rebuild an output function's return value from the nested ``[tag, data]`` pairs that ``_pack`` has produced."""
     tag, data = packed
     if tag == "dict":
         return {_unpack(codec, key): _unpack(codec, item) for key, item in data}

@@ -46,8 +46,7 @@ def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
 def pack_response(payload: dict[str, Any]) -> list[Any]:
     """Convert a serialized model response to the value that a step stores: a list with one message.
 
-    tq 0.3.0 defined that form and must still be able to read it. A streamed response arrives wrapped, as ``{"response":
-    message, other fields}``. Its other fields are therefore stored inside the message, under a key that 0.3.0 ignores.
+    A streamed response arrives wrapped in a dict with other fields, which are stored under ``_EXTRAS``.
     """
     if "response" not in payload:
         return [payload]
@@ -69,9 +68,7 @@ def unpack_response(stored: list[Any], *, is_streamed: bool) -> dict[str, Any]:
 def pack_tool_result(payload: dict[str, Any]) -> list[Any]:
     """Convert Pydantic AI's serialized ``CallToolResult`` to the ``[tag, data]`` pair that a step stores.
 
-    A simple error stores only its message. The tag ``value`` marks a bare return value. The tag ``return`` marks a
-    ``ToolReturn`` or a value with additional fields, which are kept under ``_EXTRAS``. Any other result is stored
-    unchanged with the tag ``record``.
+    ``unpack_tool_result`` lists the tags.
     """
     kind = payload["kind"]
     if kind in _ERROR_TAGS and payload.keys() == {"kind", "message"}:

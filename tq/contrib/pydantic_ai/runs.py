@@ -63,8 +63,7 @@ def keep_previous_step() -> Iterator[None]:
 def describe(value: object) -> Any:
     """Convert a value to JSON for use in a step's key, by which a replay finds the stored step.
 
-    Fields that differ on each replay, such as timestamps, are removed. An object that Pydantic cannot serialize is
-    represented by its class name.
+    An object that Pydantic cannot serialize is represented by its class name.
     """
     return strip_volatile_fields(_to_json(value, fallback=lambda item: type(item).__qualname__))
 
@@ -78,10 +77,6 @@ def _to_json(value: object, **options: Any) -> Any:
 
 
 def strip_volatile_fields(value: Any) -> Any:
-    """Return a copy of JSON-encoded model messages without the fields that differ on each replay, such as timestamps.
-
-    The result is used as a step's key, which must be the same in every replay.
-    """
     if isinstance(value, dict):
         return {key: strip_volatile_fields(item) for key, item in value.items() if key not in _VOLATILE_FIELDS}
     return [strip_volatile_fields(item) for item in value] if isinstance(value, list) else value
@@ -130,7 +125,6 @@ class Run:
         if the step's content has changed. Steps with the same hash, such as retries of one request, are distinguished
         by their order.
         """
-        # Once the run's first model request is answered, that step's key identifies the run.
         return _hash_position(self.first_request_key or self.identity, ctx, kind)
 
     def unanchored_position(self, ctx: RunContext[Any], kind: str) -> bytes:
@@ -143,11 +137,6 @@ class Run:
 
 
 def _hash_position(run_key: bytes, ctx: RunContext[Any], kind: str) -> bytes:
-    """Return a hash that identifies one place in an agent run.
-
-    It combines the run's identity (``run_key``), the kind of operation, the number of the agent's step, and the ID of
-    the current tool call, if any.
-    """
     return digest(run_key, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
 
 
@@ -205,11 +194,6 @@ class Runs:
         return self._active.get((id(context), ctx.run_id)) or self._create(ctx)
 
     def _create(self, ctx: RunContext[Any]) -> Run:
-        """Create the state of an agent run, with hashes that identify the run in a replay.
-
-        ``subject`` is the hash of the user's ``key`` option, or of the prompt if no key was given. The run's identity
-        combines that hash with the agent's name.
-        """
         if self._key is not None:
             value = _to_json(self._key(ctx) if callable(self._key) else self._key)
         elif ctx.prompt is None or isinstance(ctx.prompt, str):
