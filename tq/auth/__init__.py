@@ -1,1 +1,1 @@
-"""API keys, permissions, browser logins and passwords."""
+"""API keys, permissions, browser logins and passwords. Start with ``permissions.py``."""

@@ -1,4 +1,7 @@
-"""The ``tq`` command line and its installed entry points."""
+"""The ``tq`` command line and its installed entry points.
+
+Start with ``main.py``, which builds the program from ``commands/``. ``base.py`` has what all commands share.
+"""
 
 from __future__ import annotations
 

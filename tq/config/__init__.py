@@ -1,4 +1,7 @@
-"""The broker configuration. ``load`` returns it as frozen, validated records."""
+"""The broker configuration. ``load`` returns it as frozen, validated records.
+
+Start with ``sections.py``, which defines the settings. ``loading.py`` merges their sources.
+"""
 
 from tq.config.addresses import (
     WILDCARD_HOSTS,

@@ -1,1 +1,4 @@
-"""The process supervisor behind ``tq dev``, which runs brokers and a worker for local development."""
+"""The process supervisor behind ``tq dev``, which runs brokers and a worker for local development.
+
+Start with ``run.py``.
+"""

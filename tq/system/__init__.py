@@ -5,6 +5,8 @@ tests the code that runs in production.
 
 Sockets are not covered here. Drivers such as ``broker/server/listen.py`` and ``client/io/sync_driver.py`` open them
 with trio or the standard library, and objects without I/O decide what is sent.
+
+Start with ``interfaces.py``.
 """
 
 from tq.system.clock import RealClock, thread_cpu_s

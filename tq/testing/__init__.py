@@ -7,6 +7,8 @@
 - ``assert_replays(app, history)`` checks that changed code still matches an exported step history.
 
 The names are imported on first use, so that the pytest plugin does not slow down tests that do not use it.
+
+The implementation starts in ``simulation.py``, which is built on the engine in ``runtime.py``.
 """
 
 from __future__ import annotations

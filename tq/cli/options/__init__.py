@@ -1,1 +1,1 @@
-"""Options and argument parsing that several commands share."""
+"""Options and argument parsing that several commands share. Start with ``shared.py``."""

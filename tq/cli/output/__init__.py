@@ -1,1 +1,1 @@
-"""Formatting of command output for terminals and pipes."""
+"""Formatting of command output for terminals and pipes. Start with ``render.py``."""

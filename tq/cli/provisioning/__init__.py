@@ -1,1 +1,1 @@
-"""Generation of configuration files and certificates for nodes."""
+"""Generation of configuration files and certificates for nodes. Start with ``node_files.py``."""

@@ -1,1 +1,4 @@
-"""The client side of the address ``embedded:/DIRECTORY``, which starts the broker as a command."""
+"""The client side of the address ``embedded:/DIRECTORY``, which starts the broker as a command.
+
+Start with ``shared_broker.py``.
+"""

@@ -4,4 +4,6 @@ An actor's connection can fail at any time. The actor then reconnects as a real 
 have IDs, and a claim keeps its sequence number. Each connection goes to a random node, and actors sometimes leave a
 node that returns errors or does not respond in time. Timestamps in the history come from an event counter, so their
 order is exact. All randomness derives from the run's seed.
+
+Start with ``actor.py``, the base class.
 """

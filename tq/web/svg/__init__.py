@@ -1,1 +1,1 @@
-"""Charts, graphs and timelines, rendered as SVG on the server."""
+"""Charts, graphs and timelines, rendered as SVG on the server. Start with ``charts.py``."""
