@@ -75,9 +75,7 @@ class SimCluster(EventLoop):
 
     @property
     def true_wall_ms(self) -> int:
-        """The correct Unix time of the simulation, in milliseconds. The hosts' clocks may drift or jump away from
-        it.
-        """
+        """The correct Unix time, from which the hosts' clocks may drift or jump away."""
         return START_WALL_MS + self.now_ms
 
     def log_time_ms(self) -> int:
@@ -93,7 +91,6 @@ class SimCluster(EventLoop):
         names = list(listed) or [*self.hosts, name]
         host = Host(name, names, self._leases, self.random.fork(), self.network, lambda: self.now_ms)
         host.clock.set_wall_ms(self.true_wall_ms)
-        # Run the safety checks whenever the host starts a broker or commits entries.
         host.on_broker, host.on_entries = self._watch_broker, self._watch_entries
         self.hosts[name] = host
         return host
@@ -146,7 +143,6 @@ class SimCluster(EventLoop):
             host.kill()
 
     def _run_while(self, condition: Callable[[], bool], timeout_ms: int) -> None:
-        """Run the simulation in 5 ms steps while ``condition`` is true, for at most ``timeout_ms``."""
         end_ms = self.now_ms + timeout_ms
         while condition() and self.now_ms < end_ms:
             self.run(5)
@@ -188,9 +184,7 @@ class SimCluster(EventLoop):
         return leader
 
     def _due_ms(self) -> int | None:
-        """Return the time of the next network delivery or of the next work of an unpaused host, or None if there is
-        neither.
-        """
+        """Return the time of the next network delivery or work on an unpaused host, or None if there is neither."""
         due = [host.next_ms() for host in self.hosts.values() if host.is_up and not host.is_paused]
         arrival = self.network.next_due_ms()
         if arrival is not None:
@@ -211,10 +205,7 @@ class SimCluster(EventLoop):
                 self._serve(host)
 
     def _serve(self, host: Host) -> None:
-        """Run the work that is due on one host, and then check the host against Raft's safety rules.
-
-        A simulated power loss or an error that the test expects ends the host's process instead.
-        """
+        """Run the work that is due on one host, and then check the host against Raft's safety rules."""
         try:
             host.serve()
         except PowerLoss:
@@ -243,18 +234,14 @@ class SimCluster(EventLoop):
     # ---- checks ----
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
-        """Attach the checkers to a newly started broker, and check that it belongs to the same cluster as all earlier
-        ones.
-        """
+        """Attach the checkers to a new broker, and check that it belongs to the same cluster as all earlier ones."""
         assert host.identity is not None
         self._cluster_id = self._cluster_id or host.identity.cluster_id
         if host.identity.cluster_id != self._cluster_id:
             raise InvariantViolation(f"{host.name} has formed a second cluster")
         # The log may have changed during the restart, so it must be checked again from the start.
         self.logs.forget(host.name)
-        # This checker verifies that all nodes derive the same results from each log entry.
         self.effects.watch(host.process_name, broker)
-        # Tests can set this hook to observe each new broker.
         self.on_broker(host, broker)
 
     def _watch_entries(self, host: Host, entries: list[Entry]) -> None:

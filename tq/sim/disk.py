@@ -48,7 +48,6 @@ class _Inode:
     def __init__(self) -> None:
         self.live = bytearray()  # The content that reads return.
         self.durable = bytearray()  # The content that survives a power loss.
-        # The writes (offset, data) and resizes (size, None) since the last sync.
         self.unsynced: list[tuple[int, bytes | None]] = []
 
     def write(self, offset: int, data: bytes) -> None:
@@ -61,16 +60,14 @@ class _Inode:
         _resize(self.live, size)
 
     def sync(self) -> None:
-        """Apply the unsynced writes and truncations to the content that survives a power loss."""
         for offset, data in self.unsynced:
             _apply_write(self.durable, offset, data)
         self.unsynced.clear()
 
     def drop_dirty_pages(self) -> None:
-        """Discard the file's unsynced writes after a failed sync, as Linux does when it marks the affected pages clean.
+        """Discard the unsynced writes after a failed sync, as Linux does when it marks the affected pages clean.
 
-        The previous durable content remains. Changes to the file's size stay queued, so a file that grew is padded with
-        zeros. In ``unsynced``, ``(offset, data)`` is a write and ``(size, None)`` is a resize.
+        Changes to the file's size stay queued, so a file that grew is padded with zeros.
         """
         size = len(self.durable)
         changes, self.unsynced = self.unsynced, []
@@ -81,11 +78,6 @@ class _Inode:
                 size = end
 
     def apply_power_loss(self, random: Random) -> None:
-        """Keep a random part of the unsynced changes and discard the rest.
-
-        A prefix of the changes survives, and its last change may be torn. One time in four, random blocks of the
-        surviving data are lost too.
-        """
         surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         before = bytes(self.durable)
         for offset, data in surviving[:-1]:
@@ -111,11 +103,9 @@ class _Inode:
             _apply_write(self.durable, offset, data[: end - offset])
 
     def _lose_blocks(self, before: bytes, start: int, random: Random) -> None:
-        """Simulate writes that never reached the disk, by reverting about a third of the blocks from offset ``start``
-        on.
+        """Revert about a third of the blocks from offset ``start`` on, as if they had never reached the disk.
 
-        ``durable`` is the content that survives the power loss, and ``before`` is that content without the unsynced
-        writes. A lost block beyond the end of ``before`` becomes zeros.
+        ``before`` is the durable content without the unsynced writes. A lost block beyond its end becomes zeros.
         """
         for block in range(start // BLOCK_BYTES * BLOCK_BYTES, len(self.durable), BLOCK_BYTES):
             if random.below(3) == 0:
@@ -150,27 +140,18 @@ class _Directory:
     def __init__(self) -> None:
         self.live: dict[str, _Node] = {}  # The entries that are visible now.
         self.durable: dict[str, _Node] = {}  # The entries that survive a power loss.
-        # The changes since the last sync, oldest first. Each is an atomic list of (name, node) pairs.
         self.unsynced: list[list[tuple[str, _Node | None]]] = []
 
     def change(self, *change: tuple[str, _Node | None]) -> None:
-        """Atomically apply (name, node) changes to the visible entries, and queue them for a sync. None removes a
-        name.
-        """
         self.unsynced.append(list(change))
         _apply_name_changes(self.live, self.unsynced[-1])
 
     def sync(self) -> None:
-        """Apply the unsynced changes to the entries that survive a power loss."""
         for change in self.unsynced:
             _apply_name_changes(self.durable, change)
         self.unsynced.clear()
 
     def apply_power_loss(self, random: Random) -> None:
-        """Keep a random part of the unsynced changes in this directory and everything below it.
-
-        Half of the time, the changes survive up to a random point.
-        """
         if random.below(2):
             surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         else:
@@ -188,7 +169,6 @@ _Node = _Inode | _Directory
 
 
 def _apply_name_changes(names: dict[str, _Node], changes: list[tuple[str, _Node | None]]) -> None:
-    """Apply (name, node) pairs to a directory's entries. A node of None removes the name."""
     for name, node in changes:
         if node is None:
             names.pop(name, None)
@@ -203,12 +183,10 @@ class SimFile:
         self.path = path
         self._disk = disk
         self._inode = inode
-        # The disk's generation increases when the simulated process ends, which invalidates this handle.
         self._generation = disk.generation
         self._open = True
 
     def _check(self) -> None:
-        """Raise EBADF if the handle was closed, or if the simulated process that opened it has ended."""
         if not self._open or self._generation != self._disk.generation:
             raise OSError(errno.EBADF, "file is closed", self.path)
 
@@ -216,13 +194,9 @@ class SimFile:
         self.write(len(self._inode.live), data)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write ``data`` at ``offset``. If the disk fills up, write the part that fits and raise ENOSPC.
-
-        The write counts as a disk operation, at which a test may have scheduled a power loss.
-        """
+        """Write ``data`` at ``offset``. If the disk fills up, write the part that fits and raise ENOSPC."""
         self._check()
         growth_bytes = max(0, offset + len(data) - max(offset, len(self._inode.live)))
-        # ``take_bytes`` allocates as much of the growth as the free space allows, and returns that amount.
         missing_bytes = growth_bytes - self._disk.take_bytes(growth_bytes)
         self._inode.write(offset, bytes(data[: len(data) - missing_bytes]))
         self._disk.step()
@@ -230,41 +204,26 @@ class SimFile:
             raise OSError(errno.ENOSPC, "no space left on device", self.path)
 
     def read(self, offset: int, count: int) -> bytes:
-        """Return up to ``count`` bytes from the file's current (``live``) content, including unsynced writes.
-
-        Raises EBADF if the handle is no longer valid, and ``PowerLoss`` while the simulated power is off.
-        """
         self._check()
         self._disk.check_power()
         return bytes(self._inode.live[offset : offset + count])
 
     def size(self) -> int:
-        """Return the size of the file's current (``live``) content, including unsynced writes.
-
-        Raises EBADF if the handle is no longer valid, and ``PowerLoss`` while the simulated power is off.
-        """
         self._check()
         self._disk.check_power()
         return len(self._inode.live)
 
     def truncate(self, size: int) -> None:
-        """Resize the file and adjust the disk's free space. A test may have scheduled a power loss for this
-        operation.
-        """
         self._check()
         self._disk.check_power()
-        # Shrinking the file frees space. If the file grows, the amount is negative and uses space.
         self._disk.give_bytes(len(self._inode.live) - size)
         self._inode.truncate(size)
         self._disk.step()
 
     def sync(self) -> None:
-        """Make the file's writes durable, unless a test has injected a power loss, a failed sync or a skipped sync."""
         self._check()
-        # Count this disk operation, which raises ``PowerLoss`` if a test has scheduled one for it.
         self._disk.step()
         if self._disk.should_fail_sync():
-            # As on Linux, the data of a failed sync stays readable but is never written.
             self._inode.drop_dirty_pages()
             raise OSError(errno.EIO, "input/output error", self.path)
         if not self._disk.should_skip_sync():
@@ -298,14 +257,8 @@ class SimDisk:
     # ---- the Disk interface ----
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
-        """Open a simulated file, and raise the same errors as a real file system.
-
-        With ``create``, the file must not exist yet. Creating it counts as a disk operation, at which a test may have
-        scheduled a power loss.
-        """
         self.check_power()
         parent, name = self._parent(path)
-        # ``live`` holds a directory's current entries, including unsynced ones.
         node = parent.live.get(name)
         if create:
             if node is not None:
@@ -336,9 +289,6 @@ class SimDisk:
             return False
 
     def make_directory(self, path: str) -> None:
-        """Create a directory unless it exists. Creating it counts as a disk operation, at which a test may cut the
-        power.
-        """
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -380,31 +330,24 @@ class SimDisk:
         self.step()
 
     def remove(self, path: str) -> None:
-        """Remove a file or an empty directory. This counts as a disk operation, at which a test may cut the power."""
         self.check_power()
         parent, name = self._parent(path)
-        # ``live`` holds a directory's current entries, including unsynced ones.
         node = parent.live.get(name)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
         if isinstance(node, _Directory) and node.live:
             raise OSError(errno.ENOTEMPTY, "directory not empty", path)
         self._release_space(node)
-        # Setting the name to None removes it.
         parent.change((name, None))
         self.step()
 
     def sync_directory(self, path: str = "") -> None:
-        """Make the directory's entries durable, unless a test has injected a power loss, a failed sync or a skipped
-        sync.
-        """
         self.check_power()
         node = self._find(path)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
         if isinstance(node, _Inode):
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", path)
-        # Count this disk operation, which raises ``PowerLoss`` if a test has scheduled one for it.
         self.step()
         if self.should_fail_sync():
             raise OSError(errno.EIO, "input/output error", path)
@@ -428,7 +371,6 @@ class SimDisk:
 
     def crash(self) -> None:
         """Simulate a process crash. Handles are closed and the lock is released, but no write is lost."""
-        # A file handle is valid only while ``generation`` has the value that it had when the file was opened.
         self.generation += 1
         self._locked = False
 
@@ -436,7 +378,6 @@ class SimDisk:
         """Simulate a power loss and reboot. ``random`` decides which unsynced changes are kept, torn or lost."""
         self.crash()
         self._root.apply_power_loss(random)
-        # Restore the power, and cancel any power loss or sync failure that is still scheduled.
         self._is_powered_off = False
         self._power_loss_step = None
         self._syncs_until_failure = None
@@ -492,7 +433,6 @@ class SimDisk:
     # ---- used by the handles ----------------------------------------------------------------------
 
     def check_power(self) -> None:
-        """Raise ``PowerLoss`` if the simulated power has failed and has not been restored."""
         if self._is_powered_off:
             raise PowerLoss
 
@@ -516,7 +456,6 @@ class SimDisk:
         return True
 
     def should_skip_sync(self) -> bool:
-        """Return whether a test has asked for this sync to report success without doing anything."""
         return self._should_skip_sync is not None and self._should_skip_sync()
 
     def take_bytes(self, count: int) -> int:
@@ -556,7 +495,5 @@ class SimDisk:
         return parent, name
 
     def _release_space(self, node: _Node | None) -> None:
-        """Add the size of a deleted or replaced file to the free space. Directories use no space."""
         if isinstance(node, _Inode):
-            # ``live`` is the file's current content, including unsynced writes.
             self.give_bytes(len(node.live))

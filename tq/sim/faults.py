@@ -65,9 +65,6 @@ class FaultInjector:
     """
 
     def __init__(self, cluster: SimCluster, random: SeededRandom) -> None:
-        """Randomize the cluster's timing and message faults, and build the table of (weight, name, method) for
-        ``inject``.
-        """
         self.cluster = cluster
         self.random = random
         self.counts: Counter[str] = Counter()
@@ -128,21 +125,18 @@ class FaultInjector:
     # ---- processes and machines -----------------------------------------------------------------------
 
     def _kill(self, host: Host) -> bool:
-        """Kill the host's process. Return False if it is already down."""
         if host.is_up:
             host.kill()
             return True
         return False
 
     def _lose_power(self, host: Host) -> bool:
-        """Cut the host's power. Return False if it is already down."""
         if host.is_up:
             host.lose_power()
             return True
         return False
 
     def _stop(self, host: Host) -> bool:
-        """Shut the host's broker down gracefully. Return False if it has no running, unpaused broker."""
         if host.broker is None or host.is_paused:
             return False
         try:
@@ -161,9 +155,6 @@ class FaultInjector:
             host.lose_power()
 
     def _start(self, _host: Host) -> bool:
-        """Restart a random host that is down, and return whether one started. One time in four, it loses power again
-        soon.
-        """
         down = [host for host in self.cluster.hosts.values() if not host.is_up]
         if not down:
             return False
@@ -174,12 +165,10 @@ class FaultInjector:
         return self.cluster.start(host.name)
 
     def _pause(self, host: Host) -> bool:
-        """Freeze the host's process as SIGSTOP does. Return False if it has no process."""
         host.is_paused = host.is_up
         return host.is_up
 
     def _resume(self, _host: Host) -> bool:
-        """Resume all paused hosts, and return whether there were any."""
         paused = [host for host in self.cluster.hosts.values() if host.is_paused]
         for host in paused:
             host.is_paused = False
@@ -194,14 +183,12 @@ class FaultInjector:
         self.cluster.network.cut(host.name, self._choose(list(self.cluster.hosts)))
 
     def _cut_pair(self, host: Host) -> None:
-        """Block traffic in both directions between the host and one random host."""
         self.cluster.network.isolate(host.name, [self._choose(list(self.cluster.hosts))])
 
     def _heal(self, _host: Host) -> None:
         self.cluster.network.heal()
 
     def _reset(self, _host: Host) -> bool:
-        """Reset a random connection between nodes. Return False if there is none."""
         connections = self.cluster.network.connections()
         if connections:
             self.cluster.network.reset(self.cluster.now_ms, self._choose(connections))
@@ -210,7 +197,6 @@ class FaultInjector:
     # ---- leadership, clocks and storage ----
 
     def _transfer(self, _host: Host) -> bool:
-        """Ask an unpaused leader to transfer its leadership, and return whether a transfer started."""
         for host in self.cluster.live():
             if host.node is not None and host.node.is_leader and not host.is_paused:
                 try:
@@ -233,11 +219,9 @@ class FaultInjector:
         host.store.full_after(self.random.below(40))
 
     def _fail_sync(self, host: Host) -> None:
-        """Make one of the host's next three disk syncs fail."""
         host.disk.fail_sync(self.random.below(3))
 
     def _fill_disk(self, host: Host) -> None:
-        """Leave fewer than 5,000 bytes free on the host's disk, so that its writes soon fail."""
         host.disk.fill_after(self.random.below(5_000))
 
     def _rot_bit(self, host: Host) -> bool:

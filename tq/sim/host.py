@@ -253,7 +253,6 @@ class Host:
         node.wake = self._wake
         self.node, self.broker = node, broker
         self.tick_ms = self._simulation_ms()
-        # Notify the simulation, so that it can observe the new broker.
         self.on_broker(self, broker)
         # `Member` receives the peers' messages for the Raft node and the broker.
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
@@ -316,9 +315,7 @@ class Host:
         return self.broker is not None and not self.is_paused
 
     def connect(self, room: int = KERNEL_BYTES) -> SimClient:
-        """Open a client connection to this host's broker. ``room`` is the size of the client's receive buffer in
-        bytes.
-        """
+        """Open a client connection whose receive buffer holds ``room`` bytes."""
         assert self.broker is not None
         client = SimClient(self.broker, self.name, self.disk.check_power, room)
         self.clients.append(client)
@@ -331,9 +328,7 @@ class Host:
         self._arrivals.append(arrival)
 
     def next_ms(self) -> int:
-        """Return the simulation time at which this host next has work: input to process, a timer, or a disk sync to
-        finish.
-        """
+        """Return the simulation time at which this host next has work."""
         if self._arrivals or self._is_woken:
             return self._simulation_ms()
         for client in self.clients:
@@ -408,10 +403,7 @@ class Host:
                 client.serve()
 
     def _run_main_loop(self, now_ms: int) -> None:
-        """Run iterations of the Raft node's main loop until it is idle, and schedule the next one.
-
-        The number of iterations is limited, because a node that always has work would otherwise stop simulated time.
-        """
+        """Run iterations of the Raft node's main loop until it is idle, and schedule the next one."""
         assert self._main_loop is not None
         assert self.node is not None
         for _ in range(ITERATIONS_PER_SERVE_MAX):
@@ -426,7 +418,6 @@ class Host:
         self._is_woken = True
 
     def _on_committed(self, entries: list[Entry]) -> None:
-        """Pass newly committed entries to the checkers, and then to the broker to apply."""
         assert self.broker is not None
         self.on_entries(self, entries)
         self.broker.on_committed(entries)
@@ -434,9 +425,7 @@ class Host:
     # ---- peers ----------------------------------------------------------------------------------------
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Deliver a peer's message, and inject the configured faults: a Raft message may be dropped, duplicated or
-        delayed.
-        """
+        """Deliver a peer's message. A Raft message is subject to ``message_faults``."""
         # A node that is not yet a cluster member handles only the messages for joining.
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
@@ -465,23 +454,18 @@ class Host:
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:
-        """Deliver a Raft message to the node. If the message gave the node work, schedule its main loop to run."""
         assert self._member is not None
         self._member.on_message(ident, CHANNEL_RAFT, message)
         if self._member.node.needs_turn:
             self._wake()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
-        """Notify the broker that a peer became reachable or unreachable. A node without a cluster requests to join
-        instead.
-        """
         if self.broker is not None:
             self.broker.on_peer(peer, is_reachable)
         elif is_reachable:
             self._join_client.send_join_request()
 
     def _on_peer_exit(self, peer: str) -> None:
-        """Notify the Raft node, if there is one, that a peer's process has exited."""
         if self._member is not None:
             self._member.on_peer_gone(peer)
 

@@ -80,7 +80,6 @@ class SimNetwork:
     # ---- socket operations ----
 
     def connect(self, now_ms: int, caller: str, listener: str) -> SimConnection:
-        """Start a connection from host ``caller`` to host ``listener`` by sending the equivalent of a SYN."""
         self._connection_count += 1
         connection = SimConnection(
             caller,
@@ -124,7 +123,6 @@ class SimNetwork:
                 while queue and queue[0][_DUE_MS] <= now_ms and (sender, receiver) not in self._blocked_directions:
                     _due, kind, data = queue.popleft()
                     arrived += self._arrive(now_ms, connection, receiver, kind, data)
-            # Forget the connection once both ends have closed it and nothing is in transit.
             if len(connection.closed) == 2 and not any(connection.in_transit.values()):
                 del self._connections[connection]
         return arrived
@@ -132,15 +130,9 @@ class SimNetwork:
     def _arrive(
         self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes
     ) -> list[Arrival]:
-        """Handle a TCP segment as the receiving host's kernel would, and return what the kernel passes on to the
-        process.
-
-        The result is a list that contains either this segment or nothing.
-        """
-        # A host without power does not respond at all.
+        """Handle a segment as the receiver's kernel would, and return it if the kernel passes it on to the process."""
         if receiver not in self.powered:
             return []
-        # A connection attempt is refused unless a process is listening.
         if kind is SegmentKind.SYN:
             if receiver not in self.listening:
                 connection.closed.add(receiver)
@@ -148,7 +140,6 @@ class SimNetwork:
                 return []
             self._enqueue(now_ms, connection, connection.caller, SegmentKind.SYN_ACK, b"")
         elif receiver in connection.closed:
-            # Reply with a reset, unless the segment is itself a reset or a close.
             if kind is not SegmentKind.RST and kind is not SegmentKind.FIN:
                 self._enqueue(now_ms, connection, connection.other(receiver), SegmentKind.RST, b"")
             return []
@@ -169,10 +160,7 @@ class SimNetwork:
         return self._next_arrival_ms
 
     def _enqueue(self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes) -> None:
-        """Queue a segment with a random latency, but never ahead of earlier segments.
-
-        The cached time of the network's next delivery, ``_next_arrival_ms``, is updated if this segment comes first.
-        """
+        """Queue a segment with a random latency, but never ahead of earlier segments."""
         low, high = self.delay_ms
         due_ms = now_ms + low + self._random.below(high - low + 1)
         queue = connection.in_transit[receiver]

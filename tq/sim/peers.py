@@ -58,7 +58,6 @@ class SimPeers:
         )
         # Reconnect when this node's identity changes, so that the peers receive the new one.
         identity.on_change = self.table.reconnect_outbound
-        # Returns whether this node has a peer's current address. If not, connection attempts fail.
         self._has_address_of = has_address_of
         self._clock = clock
         self._network = network
@@ -70,11 +69,6 @@ class SimPeers:
         self._to_close: list[SimConnection] = []
 
     def arrived(self, arrival: Arrival) -> None:
-        """Handle a simulated TCP segment: a new inbound connection, an accepted outbound one, a close or reset, or
-        data.
-
-        ``handle`` is the connection's protocol state, which exists only once the connection is established.
-        """
         connection, kind = arrival.connection, arrival.kind
         # The data has left the simulated socket buffer, which lets the sender write more.
         connection.unread[self.name] -= len(arrival.data)
@@ -141,27 +135,18 @@ class SimPeers:
 
     def _is_outbound(self, connection: SimConnection) -> bool:
         """Return whether ``connection`` is this node's current outbound connection to its peer."""
-        # `listener` is the node that accepts the connection. `_outbound` maps each peer to (connection, deadline).
         return self._outbound.get(connection.listener, (None, 0))[0] is connection
 
     def _request_close(self, peer: str) -> None:
-        """Mark the outbound connection to ``peer`` for closing, which happens after the current call to the peer
-        table.
-        """
         if peer in self._outbound:
             self._to_close.append(self._outbound[peer][0])
 
     def _close_requested(self) -> None:
-        """Close the connections that the peer table has asked to stop."""
         while self._to_close:
             self._close(self._to_close.pop(0), None)
 
     def _close(self, connection: SimConnection, reason: str | None, *, is_refused: bool = False) -> None:
-        """Close a connection and notify the peer table.
-
-        ``is_refused`` means that the peer refused the connection attempt. ``connection.listener`` is the name of the
-        node that accepts the connection, which for an outbound connection is the peer.
-        """
+        """Close a connection and notify the peer table."""
         handle = self._handles.pop(connection, None)
         is_outbound = self._is_outbound(connection)
         if handle is None and not is_outbound:

@@ -146,17 +146,13 @@ class Scenario:
             self.actors.append(self.membership_changer)
 
     def _watch(self, _host: Host, broker: Broker) -> None:
-        """Attach the event log and the queue, limit and schedule checkers to a newly started broker."""
         self.workload.event_log.watch(broker)
         self.queues.watch(broker)
         self.limits.watch(broker)
         self.schedules.watch(broker)
 
     def _record_scheduled_task(self, id: bytes) -> None:
-        """Record a task that the schedule created as a submission. The checker would otherwise report that nobody
-        submitted it.
-        """
-        # The task is exempt from the check that tasks start in the order in which clients submitted them.
+        """Record a scheduled task as a submission. The checker would otherwise report that nobody submitted it."""
         row = submission_row(TASK._replace(id=id), "", is_order_exempt=True)
         self.workload.recorder.call(SCHEDULE_ACTOR, "submit", tasks=[row])
         self.workload.ids.append(id)
@@ -221,9 +217,6 @@ class Scenario:
         self.accounts = read_accounts(broker.txn, self.workload.accounts)
 
     def _finish_membership_changes(self, changer: MembershipChanger) -> None:
-        """Run until the cluster has the members that ``changer`` is aiming for. Raises InvariantViolation on a
-        timeout.
-        """
         end_ms = self.cluster.now_ms + DRAIN_MS
         while not changer.has_converged:
             if self.cluster.now_ms > end_ms:
@@ -232,7 +225,6 @@ class Scenario:
             self.cluster.run(20)
 
     def _check_missed_wakeups(self) -> None:
-        """Raise InvariantViolation if, on any node, a task is still suspended although its wait has ended."""
         for host in self.cluster.hosts.values():
             violations = [] if host.broker is None else find_missed_wakeups(host.broker.txn)
             if violations:
@@ -309,7 +301,6 @@ class Scenario:
         settings = host.broker.replica.applier.machine.settings  # type: ignore[union-attr]
         checkers: list[LogChecker] = [self.named_limits, self.manifests, self.batches, self.hooks, self.values]
         return [
-            # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_accounts(
                 self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT)

@@ -22,11 +22,6 @@ Position = tuple[int, int]
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation whenever a worker was leased a task together with the wrong checkpoint.
-
-    A lease (``grant``) must carry the checkpoint that earlier attempts saved. Those attempts are the ones with a lower
-    fencing token (``fence``). "kept" is the name of this rule in violation reports.
-    """
     if not history.checkpoint_writes:
         return
     by_task: dict[str, list[CheckpointWrite]] = {}
@@ -45,16 +40,10 @@ def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterat
 
 
 def _find_problem(received: str | None, end: int, earlier: list[CheckpointWrite], *, is_retried: bool) -> str | None:
-    """Describe what is wrong with the checkpoint that a worker ``received`` at time ``end``, or return None if it is
-    valid.
+    """Describe what is wrong with the checkpoint that a worker ``received`` at time ``end``, or return None.
 
-    ``earlier`` lists the checkpoint writes of earlier attempts. The received checkpoint must come from one of those
-    writes, and must be no older than the last acknowledged write.
-
-    ``received`` is None if the worker got no checkpoint. That is valid if no write was acknowledged, if a write may
-    have cleared the checkpoint, or if the task was manually retried.
+    ``earlier`` lists the writes of earlier attempts. ``received`` is None if the worker got no checkpoint.
     """
-    # A write's position is its attempt's fencing token and its number, which orders all writes of a task.
     acknowledged = max(
         ((write.position, write.data) for write in earlier if write.is_acknowledged),
         default=None,

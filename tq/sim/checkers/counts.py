@@ -1,6 +1,7 @@
 """Checks a simulated run's attempt counters, delays, dependencies and deduplication against what its clients recorded.
 
-These are the ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` rules.
+These are the ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` rules of ``history.py``.
+``history_records.py`` defines the records and their fields.
 """
 
 from __future__ import annotations
@@ -30,7 +31,6 @@ CLOCK_SLACK_MS = 20  # Allowed skew between the writers' clock and log time
 
 
 def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check attempt counts, delays, dependencies and deduplication."""
     for task_id, task in tasks.items():
         yield from _check_attempt_counts(task_id, task)
         yield from _check_delay(task_id, task)
@@ -46,11 +46,9 @@ def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     """Check a task's attempt history against the outcomes that workers reported, and its counters against that history.
 
-    Each attempt is identified by its fencing token (``fence``). With every lease (grant), a worker receives the attempt
-    number and the crash count. Both counters restart when an attempt stores a step that is marked as progress
-    (``step.further``), so only the outcomes from that attempt onwards are counted.
+    The attempt number and the crash count both restart when an attempt stores a step that is marked as progress, so
+    only the outcomes from that attempt onwards are counted.
     """
-    # ``final`` is the task as it was read from the broker at the end of the run.
     final = task.final
     if final is None:
         return
@@ -92,8 +90,6 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
     ``rows`` maps each attempt's fencing token to its stored outcome.
     """
     stored_outcome = rows.get(report.fence)
-    # A reported outcome can be stored in several ways. For example, a failure is stored as "cancelled" if a
-    # cancellation was pending.
     if stored_outcome not in HISTORY_OUTCOMES.get(report.outcome, ()):
         yield Violation(
             "count",
@@ -123,8 +119,6 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
     A completed task never changes state, so the parents' final states are sufficient to decide this.
     """
-    # ``submit.after`` lists each parent task with the outcome that it must have. ``task.grants`` are the leases that
-    # workers received, so a task with grants has run.
     dependencies = [edge for submit in task.submits if submit.answer == "created" for edge in submit.after]
     parent_finals = {
         parent: final
@@ -157,12 +151,7 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
 
 def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a task that was submitted or updated with a delay was not leased to a worker before it was due.
-
-    Tasks that may have been retried manually are not checked. Recorded times are in nanoseconds: ``start`` is when a
-    request was sent, and ``end`` is when its response arrived. ``CLOCK_SLACK_MS`` allows for skew between the clients'
-    and the broker's clocks.
-    """
+    """Check that a task that was submitted or updated with a delay was not leased to a worker before it was due."""
     if not task.submits or task.may_have_had("retry"):
         return
     request: Submit | Change
@@ -194,8 +183,7 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
         return
     first = created[0]
     for submit in task.submits:
-        # Skip a submission that got no response, or that was sent (``start``) before the response to the first one
-        # arrived (``end``).
+        # A submission that was sent before the first response arrived may itself have been the first.
         if submit.answer is None or first.end is None or submit.start < first.end:
             continue
         expected = "duplicate" if submit.content == first.content else "conflict"
@@ -215,20 +203,17 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
             by_key[submit.key].append(submit)
     for key, submits in by_key.items():
         accepted = [submit for submit in submits if submit.answer in ACCEPTED]
-        # For a duplicate, ``holder`` is the ID of the existing task that the broker returned.
         task_ids = {submit.holder or submit.id for submit in accepted}
         if len(task_ids) > 1:
             yield Violation("duplicate", "", f"idempotency key {key!r} refers to several tasks: {sorted(task_ids)}")
         if not accepted:
             continue
-        # ``start`` is when a submission was sent, and ``end`` is when its response arrived.
         first = min(accepted, key=lambda submit: submit.end or 0)
         for submit in submits:
             # A submission that was sent before the first response arrived may itself have created the task.
             if submit.start < (first.end or 0):
                 continue
             expected = "duplicate" if submit.content == first.content else "conflict"
-            # "not_done" means that another task in the same request was rejected.
             if submit.answer not in (expected, "not_done"):
                 yield Violation(
                     "duplicate",
@@ -238,11 +223,7 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
 
 
 def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check that no task is created while another task with the same unique key is known to be unfinished.
-
-    A submission's ``start`` is when it was sent, ``end`` is when its response arrived (None if none did), and ``index``
-    is the log index in that response.
-    """
+    """Check that no task is created while another task with the same unique key is known to be unfinished."""
     by_key: defaultdict[str, list[Submit]] = defaultdict(list)
     for submit in history.submits:
         if submit.unique is not None and submit.answer == "created":

@@ -92,12 +92,7 @@ def highest_fence(history: History) -> int:
 
 
 def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterator[Violation]:
-    """Check that the broker neither lost a task nor invented one.
-
-    A task is lost if it was accepted or leased to a worker (granted), was not purged, and is missing at the end of the
-    run. A task is invented if it exists although it was never submitted, was always rejected, or was purged.
-    ``drained`` means that the run ended with all work done, so an unfinished task counts as lost too.
-    """
+    """Check the ``lost`` and ``invented`` rules."""
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
@@ -132,12 +127,7 @@ def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterat
 
 
 def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a task's final state has a recorded cause, and agrees with every completion that the broker
-    acknowledged.
-
-    For example, a task may be cancelled only if a client cancelled it or another task replaced it. If the broker
-    acknowledged a worker's result, the task must end as completed, with that result and that attempt's fencing token.
-    """
+    """Check that a task's final state has a recorded cause, and agrees with every acknowledged completion."""
     final = task.final
     if final is None:
         return
@@ -220,7 +210,6 @@ def _check_completion(id: str, task: TaskHistory, final: FinalState) -> Iterator
 
 
 def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that the broker applied at most one outcome for each attempt, which its fencing token identifies."""
     applied: dict[int, Report] = {}
     for report in task.reports:
         if report.answer != "applied":
@@ -234,11 +223,7 @@ def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violati
 
 
 def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -> Iterator[Violation]:
-    """Check that the fencing tokens (fences) of task leases (grants) are unique and increasing.
-
-    Also check that no handler ran twice under one token. All tokens must exceed ``floor``, which is the highest token
-    from an earlier part of the simulation.
-    """
+    """Check that fencing tokens are unique, increasing and above ``floor``, and that no handler ran twice under one."""
     first_grant_by_fence: dict[int, Grant] = {}
     executed_fences: set[int] = set()
     for grant in history.grants:
@@ -267,8 +252,6 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
                 f"fence {grant.fence} refers to an entry after index {grant.index}, where it was granted",
             )
     yield from _check_fences_increase(history)
-    # ``task.final`` is the task as the broker stored it at the end of the run. Its attempts must have increasing
-    # tokens, and it must have finished under its highest token.
     for key, task in tasks.items():
         if task.final is not None:
             attempt_fences = [fence for fence in task.final.fences if fence]
@@ -337,9 +320,7 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check that tasks with the same queue and task type were leased to workers in priority order, and then in FIFO
-    order.
-    """
+    """Check that tasks with the same queue and task type were granted by priority, and then in FIFO order."""
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
     for task in tasks.values():
         fences = task.fences()
@@ -357,12 +338,7 @@ def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
 
 
 def _was_queued_once(task: TaskHistory) -> bool:
-    """Return whether a task was certainly queued only once, so that its only lease shows its position in the queue.
-
-    This requires a single submission, a single lease (one fencing token), and no retry or crash.
-    """
-    # ``final`` is the task as the broker stored it at the end of the run. Its ``fences`` are the tokens in its attempt
-    # history.
+    """Return whether a task was certainly queued only once, so that its only lease shows its position in the queue."""
     final = task.final
     return (
         len(task.submits) == 1
@@ -409,13 +385,10 @@ def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Viola
 
 
 def _check_priority_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """Check that no task was leased to a worker while a task with a higher priority was waiting.
+    """Check that no task was granted while a task with a higher priority was waiting.
 
-    Fencing tokens increase with each lease, and ``fence // FENCE_ORDINALS`` is the log index of the lease. Any
-    higher-priority task that was submitted before that index must therefore have a lower token. Such a task is
-    considered only if it was queued exactly once.
-
-    Each item of ``entries`` is (submission, first fencing token, whether the task was queued only once).
+    Any higher-priority task that was submitted before the grant's log index must have a lower token. Such a task is
+    considered only if it was queued exactly once. ``entries`` is the same as for ``_check_fifo_order``.
     """
     for priority in sorted({submit.priority for submit, _fence, _once in entries}):
         higher_priority = sorted(

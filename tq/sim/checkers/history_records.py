@@ -48,6 +48,9 @@ Fields and calls:
   ``remembers`` and ``recall`` do the same for the steps of earlier attempts.
 - ``keep`` stores a checkpoint, and ``remember`` stores a step.
 - ``fences`` and ``outcomes`` describe the task's attempt history, oldest first and without rejected outcomes.
+
+In the parsed records, ``start`` is when a request was sent, ``end`` is when its response arrived (None if none did),
+and ``index`` is the log index in that response. A *grant* is a lease on a task, and ``fence`` is its fencing token.
 """
 
 from __future__ import annotations
@@ -314,13 +317,6 @@ def parse(files: Iterable[Iterable[str]]) -> History:
 
 
 def _parse_file(history: History, lines: Iterable[str]) -> None:
-    """Parse the JSON lines that one client or worker recorded, and add its requests and final task states to
-    ``history``.
-
-    A request and its response are separate lines, matched by the sender ("by") and the operation number ("op"). A
-    request without a response is added with an unknown outcome. The process may have been killed while writing, so the
-    last line may be incomplete. Raises ``BadHistory`` if any other line is invalid.
-    """
     open_calls: dict[tuple[str, int], dict[str, Any]] = {}
     torn_line: str | None = None
     for line in lines:
@@ -350,7 +346,6 @@ def _parse_file(history: History, lines: Iterable[str]) -> None:
 
 
 def _parse_final(record: dict[str, Any]) -> FinalState:
-    """Convert the JSON line that records a task's state at the end of the run."""
     return FinalState(
         record["final"],
         record["state"],
@@ -359,24 +354,16 @@ def _parse_final(record: dict[str, Any]) -> FinalState:
         record["crashes"],
         record["reason"],
         record["body"],
-        # The fencing token and the outcome of each attempt in the task's attempt history.
         tuple(record["fences"]),
         tuple(record.get("outcomes", ())),
-        # The number of attempts that were trimmed from the task's attempt history.
         record.get("dropped", 0),
     )
 
 
 def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] | None) -> None:
-    """Convert one recorded request (``call``) and its response to records, and add them to ``history``.
-
-    ``response`` is None if none was recorded, so the outcome is unknown. A request for several tasks gives one record
-    per task. The operation "run" is not a request, but a handler's own record of its attempt. In both lines, "t" is the
-    time. In a stored step, "further" marks the step as progress.
-    """
+    """Add the records of one request to ``history``, one per task. ``response`` is None if none was recorded."""
     sender, start, operation = call["by"], call["t"], call["call"]
     end = None if response is None else response["t"]
-    # A response can include the log index that the broker had reached. Each such index is recorded in ``seen``.
     index = None if response is None else response.get("index")
     if end is not None and index is not None:
         history.seen.append(SeenIndex(sender, start, end, index))
@@ -405,7 +392,6 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
     elif operation == "read":
         if response is not None and end is not None and index is not None:
             fence = response.get("fence") or 0
-            # Whether the client asked for a linearizable read.
             linear = call.get("linear", False)
             read = Read(sender, start, end, call["min_index"], index, call["id"], response["state"], fence, linear)
             history.reads.append(read)

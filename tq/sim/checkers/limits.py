@@ -71,7 +71,6 @@ class KeyLimitChecker:
 
     def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
-        # Every node applies the same entry, but the entry must be counted only once.
         if applied.index <= self._last_checked_index:
             return
         self._last_checked_index = applied.index
@@ -79,20 +78,14 @@ class KeyLimitChecker:
             if kind == EventKind.STARTED:
                 spec = get_spec(id)
                 if spec.concurrency_key or spec.rate_key or spec.order_key:
-                    # Keep the spec, which is needed again when the attempt ends.
                     self._limited[id] = spec
                     self._start(spec, applied.time_ms)
             elif kind in LEASE_END_EVENTS and id in self._limited:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits.
-
-        ``seen`` counts the checks of concurrency keys ("slots"), order keys ("turns") and rate keys ("starts"), so that
-        a test can assert that the run exercised them.
-        """
+        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits."""
         location = f"entry {self._last_checked_index}: task {spec.id.hex()}"
-        # The number of running tasks with one concurrency key must not exceed the key's limit.
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
             running = self._running.setdefault((spec.queue, key), set())
@@ -102,7 +95,6 @@ class KeyLimitChecker:
                 raise InvariantViolation(
                     f"{location} is one of {len(running)} running with concurrency key {key!r}, whose limit is {limit}"
                 )
-        # Tasks with one order key run one after another, so the previous task must have finished.
         if spec.order_key is not None:
             holder = self._order_key_holders.setdefault((spec.queue, spec.order_key), spec.id)
             self.seen["turns"] += 1

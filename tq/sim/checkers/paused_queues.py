@@ -24,10 +24,6 @@ Span = tuple[int, float, PauseChange]
 
 
 def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each task lease (grant) that was made while its queue was certainly paused.
-
-    Dividing the lease's fencing token by ``FENCE_ORDINALS`` gives the index of its log entry.
-    """
     if not any(setting.paused for setting in history.settings):
         return
     spans = _find_paused_spans(history)
@@ -46,12 +42,7 @@ def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _find_paused_spans(history: History) -> defaultdict[str, list[Span]]:
-    """Return, for each queue, the ranges of log indexes in which it was certainly paused.
-
-    A range starts at the index in the response to a pause request. It ends at the earliest index at which a resume
-    request could have taken effect. A request always takes effect after every index that clients had seen before it was
-    sent, so the highest such index is a safe end.
-    """
+    """Return, for each queue, the ranges of log indexes in which it was certainly paused."""
     timeline = _IndexTimeline(history.seen)
     spans: defaultdict[str, list[Span]] = defaultdict(list)
     for pause in history.settings:

@@ -21,11 +21,6 @@ from tq.store.txn import ReadTxn
 
 
 def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check the stored steps of durable tasks, and yield any violations.
-
-    Each attempt must receive the steps that earlier attempts stored. The broker must also reject a step from an old
-    attempt once the task has been leased (granted) again with a higher fencing token.
-    """
     if not history.step_writes:
         return
     received_rows = {(received.id, received.fence): received.rows for received in history.steps_received}
@@ -35,7 +30,6 @@ def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
     for id, task in tasks.items():
         writes = by_task[id]
         for grant in task.grants:
-            # `has_steps` is whether the lease came with a step history, or None if the simulation did not record that.
             rows = received_rows.get((id, grant.fence)) if grant.has_steps else ()
             # Compare only if it is known which steps this attempt received.
             if grant.has_steps is not None and rows is not None:
@@ -59,15 +53,7 @@ def find_orphaned_history(txn: ReadTxn) -> list[str]:
 
 
 def _check_received_steps(id: str, grant: Grant, rows: tuple[str, ...], writes: list[StepWrite]) -> Iterator[Violation]:
-    """Check the step history (``rows``) that one attempt received against the ``writes`` that workers sent for the
-    task.
-
-    Every step that an earlier attempt had acknowledged must be present at its position. Every received step must come
-    from a write that the broker did not reject as stale.
-
-    ``grant`` is the attempt's lease. A later attempt has a higher fencing token (``fence``). "remembered" is the name
-    of the guarantee that is checked.
-    """
+    """Check the step history (``rows``) that one attempt received against the ``writes`` for its task."""
     for write in writes:
         # The slice holds the row at the write's position, or is empty if the history is shorter.
         if write.is_acknowledged and write.fence < grant.fence and write.data not in rows[write.number :][:1]:

@@ -58,11 +58,9 @@ class MembershipChanger(Actor):
         return is_settled and self._members() == sorted(self.target_members)
 
     def act(self) -> None:
-        """Occasionally choose a new target set of cluster members, and request one addition or removal towards that
-        target.
+        """Occasionally choose a new target membership, and request one addition or removal towards the target.
 
-        One request in ten is deliberately reversed, for example by removing a node that should be added. New targets
-        and reversed requests stop when the simulation is ending (``is_draining``), so that the membership can converge.
+        New targets and deliberately reversed requests stop during the drain, so that the membership can converge.
         """
         # `chance` takes a probability in percent.
         if not self.workload.is_draining and self.chance(4):
@@ -82,7 +80,6 @@ class MembershipChanger(Actor):
             self.request(lambda _reply: None, m.ChangeCluster, kind, {"node": name})
 
     def _choose_new_target(self) -> None:
-        """Choose a random set of three to five of the nodes n1 to n7 as the members to aim for."""
         size = SIZES[self.random.below(len(SIZES))]
         names = [f"n{number}" for number in range(1, 8)]
         while len(names) > size:
@@ -91,7 +88,6 @@ class MembershipChanger(Actor):
         self.changes += 1
 
     def _leaving(self) -> list[str]:
-        """Return the members that the leader has marked for removal, or an empty list if there is no leader."""
         leader = self._cluster.leader()
         records = {} if leader is None else self._cluster.broker(leader).node.membership.records
         return [name for name, record in records.items() if record.state is MemberState.LEAVING]
@@ -108,9 +104,7 @@ class MembershipChanger(Actor):
         return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
-        """Start the hosts that are current or intended cluster members, stop all others, and repair any that cannot
-        join.
-        """
+        """Start the hosts that are current or intended members, stop all others, and repair any that cannot join."""
         hosts, members = self._cluster.hosts, self._members()
         if not members:
             return

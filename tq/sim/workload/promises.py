@@ -32,9 +32,7 @@ class WaitGenerator:
         self.log_ms = 0
 
     def body(self, fence: int) -> list[Any]:
-        """Return what the attempt with this fencing token waits for when it suspends. A repeated report gets the same
-        value.
-        """
+        """Return what the attempt waits for when it suspends."""
         return self._bodies.setdefault(fence, self._choose_wait())
 
     def _choose_wait(self) -> list[Any]:
@@ -54,8 +52,7 @@ class WaitGenerator:
         return [items, until_ms, has_progressed]
 
     def _submit_promise(self) -> bytes:
-        """Submit a new promise or resubmit a recent one, and return its ID. A promise is a task that a client
-        completes.
+        """Submit a new promise or resubmit a recent one, and return its ID.
 
         The broker cancels a promise when the task that waits for it finishes. The history checker rejects any
         unrequested cancellation, so this also records a cancel request with an unknown outcome.
@@ -87,7 +84,6 @@ class PromiseCompleter(Actor):
         self._next_promise = 0  # At the end of the run, the position of the next promise to complete.
 
     def act(self) -> None:
-        """Occasionally complete a recent promise. When the run is winding down, complete all promises in order."""
         promises = self.workload.promises
         if self.in_flight > IN_FLIGHT_MAX:
             return
@@ -98,27 +94,19 @@ class PromiseCompleter(Actor):
             self._complete(promises[-1 - self.random.below(min(RECENT, len(promises)))])
 
     def _complete(self, promise: Spec, *, is_draining: bool = False) -> None:
-        """Complete a promise with a random success or failure, and record the request and its response for the
-        checkers.
+        """Complete a promise with a random success or failure. During the drain, it always succeeds.
 
         The request identifies the promise either by its ID or by its whole spec, to exercise both forms.
-
-        ``is_draining`` is set at the end of the simulation, when all promises are completed in order and always
-        succeed.
         """
         self._completion_count += 1
         text = f"{self.name}-{self._completion_count}"
         is_success = is_draining or self.chance(80)
-        # ``result`` is sent to the broker. ``item`` describes the same outcome for the checkers, like a worker's
-        # report, except that a promise has no fencing token.
+        # ``result`` is sent to the broker, and ``item`` describes the same outcome for the checkers.
         result = [COMPLETE, ["text/plain", text.encode()]] if is_success else [FAIL, ["E", text, ""]]
         item = [promise.id.hex(), NO_FENCE, "complete" if is_success else "fail", text if is_success else None]
         history_key = self.workload.recorder.call(self.name, "report", items=[item])
 
         def on_reply(reply: Any) -> None:
-            """Record whether the result was accepted or rejected. While the run winds down, move on to the next
-            promise.
-            """
             if isinstance(reply, m.SettleReply):
                 self.workload.recorder.answered(
                     history_key, index=reply.index, answers=[ACCEPTED_ANSWERS[reply.outcome]]

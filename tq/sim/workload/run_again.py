@@ -35,7 +35,6 @@ class Rerunner(Actor):
             return
         if self._pending is not None:
             self._run_again(*self._pending)
-        # Start a rerun with a probability of 60%, unless the simulation is ending (`is_draining`).
         elif self.workload.ids and not self.workload.is_draining and self.chance(60):
             ids = self.workload.ids[-RECENT:]
             self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], PAYLOAD_PART)
@@ -58,10 +57,7 @@ class Rerunner(Actor):
         self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.name, "submit", tasks=[row]))
 
     def _run_again(self, new_id: bytes, old_id: bytes, history_key: tuple[str, int]) -> None:
-        """Request a rerun of task ``old_id`` as ``new_id``, which stays pending until its outcome is certain.
-
-        ``history_key`` identifies the request in the recorded history.
-        """
+        """Request a rerun of task ``old_id`` as ``new_id``, which stays pending until its outcome is certain."""
         self._pending = new_id, old_id, history_key
 
         def on_reply(reply: Any) -> None:

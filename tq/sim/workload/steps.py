@@ -60,11 +60,7 @@ class StepGenerator:
             self._fetch_steps(session, id, fence, index, [], step_page.rows, step_page.cursor)
 
     def _begin_attempt(self, id: bytes, fence: int, earlier_step_count: int) -> None:
-        """Start tracking the attempt with the fencing token ``fence``, whose task already has some stored steps.
-
-        A new step is numbered after the attempt's latest step. A placeholder for the last stored step is therefore
-        recorded as the latest.
-        """
+        """Record a placeholder for the task's last stored step, so that the attempt's steps are numbered after it."""
         self._latest_steps[fence] = Step(
             id, fence, number=earlier_step_count - 1, is_progress=False, is_acknowledged=True
         )
@@ -96,10 +92,7 @@ class StepGenerator:
         self._worker.request(on_reply, m.GetSteps, id, cursor, index)
 
     def add(self, session: bytes, running_fences: list[int]) -> None:
-        """Ask the broker to store a step for one of the worker's newest attempts. The step is either new or a repeat.
-
-        ``running_fences`` lists the fencing tokens of the attempts that the worker is running.
-        """
+        """Store a new or repeated step for one of the worker's newest attempts."""
         chance, below = self._worker.chance, self._worker.random.below
         # Sometimes write for an attempt that has already ended.
         fences = self._latest_steps if chance(15) else running_fences
@@ -143,9 +136,6 @@ class StepGenerator:
         return undo
 
     def _send(self, session: bytes, step: Step) -> None:
-        """Ask the broker to store a step, and record the request and its response. One attempt in 16 pads its steps to
-        be large.
-        """
         recorder, id = self._worker.workload.recorder, step.id
         undo = None if step.undo is None else step.undo.id.hex()
         fields = {
@@ -158,9 +148,7 @@ class StepGenerator:
         history_key = recorder.call(self._worker.name, STORE_STEP, id=id.hex(), **fields)
 
         def on_reply(reply: Any) -> None:
-            """Record the response. An integer item means that the step is stored, and any other that the attempt has
-            ended.
-            """
+            """An integer item means that the step is stored, and any other that the attempt has ended."""
             if not isinstance(reply, m.RememberReply):
                 recorder.answered(history_key, error=from_wire(reply.error).code)
                 return

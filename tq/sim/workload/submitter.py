@@ -45,7 +45,6 @@ class Submitter(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
-        """The number of submissions that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
@@ -81,7 +80,6 @@ class Submitter(Actor):
                 self._query()
 
     def on_disconnect(self) -> None:
-        """Mark most of the submissions that received no response for resending, and abandon the rest."""
         self._to_resend += [specs for specs in self._awaiting_reply if self.chance(80)]
         self._awaiting_reply = []
 
@@ -146,10 +144,6 @@ class Submitter(Actor):
         return tuple(sorted(parents.items()))
 
     def _submit(self, specs: list[Spec], *, atomic: bool) -> None:
-        """Submit a batch of tasks, and record the request and its response in the history.
-
-        After a retryable error, the batch is queued to be resent.
-        """
         rows = [self._history_row(spec) for spec in specs]
         history_key = self.workload.recorder.call(self.name, "submit", tasks=rows)
         self._awaiting_reply.append(specs)
@@ -162,9 +156,6 @@ class Submitter(Actor):
             optional_fields.append([group_spec])
 
         def on_reply(reply: Any) -> None:
-            """Record each task's outcome, or the error code. A batch that failed with a retryable error is queued for
-            resending.
-            """
             self._awaiting_reply.remove(specs)
             if isinstance(reply, m.SubmitReply):
                 answers = submission_answers(reply)
@@ -207,12 +198,10 @@ class Submitter(Actor):
             self._submit([spec], atomic=False)
 
     def _pick_recent(self) -> Spec:
-        """Return a random one of the last 30 tasks that this actor has created."""
         recent = self._tasks[-30:]
         return recent[self.random.below(len(recent))]
 
     def _read(self) -> None:
-        """Read a recent task, one time in four with a linearizable read."""
         if self._tasks:
             id, is_linearizable = self._pick_recent().id, self.chance(25)
             # The request's fields are the task ID, the optional data to include (none), the lowest log index that the
@@ -220,7 +209,6 @@ class Submitter(Actor):
             self._send_read(id, is_linearizable, m.GetTask, id, NO_PARTS, self.highest_index, is_linearizable)
 
     def _wait(self) -> None:
-        """Wait up to three seconds for a recent task to finish."""
         if self._tasks:
             id = self._pick_recent().id
             # False means that the read is not linearizable. The request's fields are the task ID, the wait in
@@ -228,20 +216,13 @@ class Submitter(Actor):
             self._send_read(id, False, m.WaitTask, id, self.random.below(3_000), NO_PARTS, self.highest_index)
 
     def _send_read(self, id: bytes, is_linearizable: bool, kind: type[m.Message], *fields: Any) -> None:
-        """Send a read or wait request of type ``kind`` for task ``id``, and record what it returned for the read
-        checker.
-
-        ``is_linearizable`` marks a linearizable read.
-        """
         min_index = self.highest_index
         history_key = self.workload.recorder.call(
             self.name, "read", id=id.hex(), min_index=min_index, linear=is_linearizable
         )
 
         def on_reply(reply: Any) -> None:
-            """Record the task's state. A "not found" error has no log index, so the request's minimum index is
-            recorded.
-            """
+            """A "not found" error has no log index, so the request's minimum index is recorded for it."""
             if isinstance(reply, m.GetReply | m.WaitReply):
                 task = reply.task
                 self.workload.recorder.answered(
@@ -271,7 +252,6 @@ class Submitter(Actor):
         history_key = self.workload.recorder.call(self.name, action, ids=[id.hex() for id in ids])
 
         def on_reply(reply: Any) -> None:
-            """Record the task's new state or the rejection. Nothing is recorded if the outcome is unknown."""
             if isinstance(reply, m.ErrorReply):
                 if from_wire(reply.error).code != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
                     self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
@@ -320,9 +300,7 @@ class Submitter(Actor):
             self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
     def _list(self) -> None:
-        """Request the next page of a random task listing, and check it against the states that the log's events
-        imply.
-        """
+        """Request the next page of a random listing, and check it against the states that the log's events imply."""
         min_index = self.highest_index
         self._choose_listing()
         listing, after, oldest_first = self._listing, self._last_listed_id, self._is_oldest_first
@@ -330,9 +308,6 @@ class Submitter(Actor):
         history_key = self.workload.recorder.call(self.name, "list", min_index=min_index)
 
         def on_reply(reply: Any) -> None:
-            """Record and check the listed tasks, and keep the cursor unless another listing has started in the
-            meantime.
-            """
             if isinstance(reply, m.ErrorReply):
                 self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
             else:
@@ -358,9 +333,7 @@ class Submitter(Actor):
         self.request(on_reply, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
     def _choose_listing(self) -> None:
-        """Choose a random filter, page size and order for the next task listing, or keep paging through the current
-        one.
-        """
+        """Choose a random filter, page size and order for a new listing, or keep paging through the current one."""
         _filter, _page_size, cursor = self._listing
         if cursor is not None and self.chance(60):
             return

@@ -87,16 +87,13 @@ class Worker(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
-        """The number of outcome reports that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
-        """Do one round of a worker's work: send a heartbeat, report outcomes, store checkpoints and steps, and claim
-        tasks.
+        """Send a heartbeat, report outcomes, store checkpoints and steps, and claim tasks.
 
-        The worker opens a session first if it has none. Occasionally it abandons its session and leases, as a crashed
-        worker would. At the end of the run, it abandons only a session that does not accept all task types, because
-        every task must finish.
+        Occasionally the worker abandons its session and leases, as a crashed worker would. During the drain, it
+        abandons only a session that does not accept all task types, because every task must finish.
         """
         if self._session is None:
             self._open_session()
@@ -117,9 +114,6 @@ class Worker(Actor):
             self._session, self._claim, self._is_claim_in_flight = None, None, False
 
     def on_disconnect(self) -> None:
-        """Mark most of the outcome reports that received no response for resending, and occasionally abandon the
-        pending claim.
-        """
         self._is_opening = self._is_claim_in_flight = False
         self._to_resend += [rows for rows in self._awaiting_reply if self.chance(80)]
         self._awaiting_reply = []
@@ -127,7 +121,6 @@ class Worker(Actor):
             self._claim = None  # The broker must recover any tasks that this claim was granted.
 
     def on_push(self, push: m.Message) -> None:
-        """Handle a message that the broker sent unprompted. Only requests to cancel running attempts matter."""
         if isinstance(push, m.CancelRunning):
             for _id, fence, _grace_ms in push.tasks:
                 self._cancel(fence)
@@ -135,10 +128,6 @@ class Worker(Actor):
     # ---- the session -------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
-        """Register a new worker session, usually for all task types and otherwise for a random one.
-
-        When the run is winding down, it always accepts all types, so that every task can finish.
-        """
         if self._is_opening:
             return
         self._is_opening = True
@@ -154,7 +143,6 @@ class Worker(Actor):
             queues.append(SCHEDULE_QUEUE)
 
         def on_reply(reply: Any) -> None:
-            """Start using the session if the broker has registered it."""
             self._is_opening = False
             if isinstance(reply, m.RegisterReply):
                 self._session, self._claim_number, self._claim, self._is_claim_in_flight = session, 0, None, False
@@ -198,9 +186,6 @@ class Worker(Actor):
         self.request(on_reply, m.Heartbeat, session, tasks)
 
     def _cancel(self, fence: int) -> None:
-        """Usually obey a request to cancel the attempt with this fencing token, after a short delay. Otherwise, ignore
-        it.
-        """
         held_attempt = self._held.get(fence)
         if held_attempt is not None and self.chance(70):
             held_attempt.outcome = Outcome.CANCELLED
@@ -209,10 +194,9 @@ class Worker(Actor):
     # ---- claims ------------------------------------------------------------------------------------
 
     def _send_claim(self) -> None:
-        """Request a random number of tasks, or repeat the request that has not succeeded yet with the same sequence
-        number.
+        """Claim a random number of tasks, or repeat the pending claim.
 
-        Some requests prefetch: they ask for more tasks (``n``) than can start immediately (``slots``).
+        Some claims prefetch: they ask for more tasks (``n``) than can start immediately (``slots``).
         """
         session = self._session
         assert session is not None
@@ -222,7 +206,6 @@ class Worker(Actor):
             if self.chance(40):
                 slots = self.random.below(n + 1)
                 n += self.random.below(2 * self._slots)
-            # Record the request in the history that the checkers verify. The key later links the response to it.
             history_key = self.workload.recorder.call(self.name, "claim")
             self._claim = PendingClaim(
                 history_key, self._claim_number, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
@@ -231,11 +214,7 @@ class Worker(Actor):
         self._is_claim_in_flight = True
 
         def on_reply(reply: Any) -> None:
-            """Record the leased tasks, fetch their steps and inputs, and plan a random outcome for each.
-
-            Bytes 2 to 18 of an encoded spec are the task's ID. Some prefetched tasks are given back without being
-            started.
-            """
+            """Fetch each task's steps and inputs, and plan its outcome. Some prefetched tasks are given back."""
             if self._claim is claim:
                 self._is_claim_in_flight = False
             if not self._check_reply(session, reply):
@@ -345,9 +324,6 @@ class Worker(Actor):
         )
 
         def on_reply(reply: Any) -> None:
-            """Record the response. An integer item means that the checkpoint was accepted, and any other that it was
-            stale.
-            """
             if isinstance(reply, m.CheckpointReply):
                 (item,) = reply.items
                 answer = ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
@@ -416,7 +392,6 @@ class Worker(Actor):
         self._awaiting_reply.append(rows)
 
         def on_reply(reply: Any) -> None:
-            """Record whether each outcome was accepted or stale. After a retryable error, resend them later."""
             self._awaiting_reply.remove(rows)
             if isinstance(reply, m.ResultReply):
                 answers = [ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale" for item in reply.items]
