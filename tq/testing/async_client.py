@@ -56,15 +56,10 @@ class SimulatedAsyncDriver(AsyncRunner):
         self.sync_driver.unsubscribe(subscription)
 
     def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
-        """Start a request, which ``make`` builds from a request ID. Return the object that receives its reply."""
         return self.sync_driver.begin(make, deadline_ms)
 
     async def _await_reply(self, call: Call) -> Any:
-        """Advance the simulation until the request ``call`` has a reply or times out. Return the reply or raise its
-        error.
-
-        If the caller is cancelled, the request is abandoned, but it may still take effect.
-        """
+        """If the caller is cancelled, the request is abandoned, but it may still take effect."""
         try:
             await self.sync_driver.wait_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -75,7 +70,6 @@ class SimulatedAsyncDriver(AsyncRunner):
         return unwrap_reply(call)
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one effect of a client operation. A ``TimeSkip``, which only simulations use, advances time."""
         if isinstance(effect, TimeSkip):
             return await self.sync_driver.wait_until(effect.is_done, self.sync_driver.now_ms + effect.wait_ms)
         return await super()._perform(effect, started_calls)
@@ -84,7 +78,6 @@ class SimulatedAsyncDriver(AsyncRunner):
         await self.sync_driver.wait_until(lambda: False, self.sync_driver.now_ms + wait_ms)
 
     def _give_up(self, calls: list[Call]) -> None:
-        """Fail those requests in ``calls`` that have no reply yet, because their operation has stopped waiting."""
         for call in calls:
             self.sync_driver.end_call(call)
 
@@ -199,11 +192,6 @@ class SimulatedAsyncEvents(AsyncEvents):
         timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
-        """Subscribe like ``AsyncEvents``, which receives all arguments except ``sync_driver``.
-
-        ``sync_driver`` advances the simulation during waits. ``only`` holds the filters by queue, task type and event
-        kind.
-        """
         super().__init__(driver, operations, id, after, timeout, only)
         self._sync_driver = sync_driver
 
@@ -217,8 +205,6 @@ class SimulatedAsyncEvents(AsyncEvents):
         end_ms = None if timeout is None else started_ms + round(timeout * 1000)
         with sync_driver.waiting(timeout):
             while True:
-                # Wait in intervals, and check after each whether the simulation is quiescent, which means that nothing
-                # can happen any more.
                 check_ms = sync_driver.now_ms + QUIESCENCE_MS
                 until_ms = check_ms if end_ms is None else min(check_ms, end_ms)
                 if await sync_driver.wait_until(lambda: bool(self._rows) or self._is_closed, until_ms):

@@ -57,7 +57,6 @@ class SimulatedClient(Client):
             vars(client).pop(name, None)
 
     def _create_driver(self) -> None:
-        """Create the simulated replacement for the component that performs the client's network I/O (the driver)."""
         self.driver = SimulatedDriver(self._core, self._runtime, self._history, self.read_auth)
         self._driver = self.driver  # type: ignore[assignment]  # It has the same interface.
         self._run = self.driver.run
@@ -151,14 +150,9 @@ class SimulatedEvents(Events):
         timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
-        """Subscribe to the events of task ``id``, or of all tasks, that match the filters in ``only``.
-
-        ``after`` is the position of the last event that was received. ``timeout`` limits the wait for each event.
-        """
         super().__init__(driver, operations, id, after, timeout, only)  # type: ignore[arg-type]
         # The base class stores the same driver, but with the type of the real one.
         self._simulated_driver = driver
 
     def _wait_for_row(self) -> Any:
-        """Advance the simulation until the subscription has an event, and return that event, still undecoded."""
         return self._simulated_driver.next_event(self._rows, self._timeout)

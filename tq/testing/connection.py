@@ -74,11 +74,7 @@ class SimulatedConnection(SimClient):
         return super().has_broker_input and not self._is_partitioned()
 
     def take(self) -> bool:
-        """Move the bytes that the broker has sent from the socket to this client's inbox, and return whether there were
-        any.
-
-        Nothing moves during a network partition.
-        """
+        """Move the bytes that the broker has sent to the inbox, and return whether there were any."""
         if self._is_partitioned():
             return False
         data = bytes(self.socket.to_client)
@@ -134,7 +130,6 @@ class ReconnectingConnection:
 
         The connection is dropped if the broker has closed it, or has not answered the handshake in time.
         """
-        # Without a connection, `_due_ms` is the end of the backoff. During the handshake, it is the deadline.
         if self._connection is None:
             return self._network.now_ms >= self._due_ms and self._connect()
         data = self._connection.read()
@@ -162,8 +157,6 @@ class ReconnectingConnection:
             return
         self._connection.close()
         self._connection = None
-        # `is_open` means that the handshake had succeeded. In that case the backoff starts again from its minimum, and
-        # the worker is notified of the loss.
         was_open, self.is_open = self.is_open, False
         self._failures = 1 if was_open else self._failures + 1
         # The random number is the jitter of the backoff.
@@ -182,17 +175,14 @@ class ReconnectingConnection:
             self._connection = self._network.connect(self._endpoint, self.addresses.next_address())
         except ConnectFailed:
             self._failures += 1
-            # Schedule the next attempt. The random number is the jitter of the backoff.
             self._due_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
             return False
         self._protocol = ClientConnection()
-        # During the handshake, `_due_ms` is its deadline.
         self._due_ms = self._network.now_ms + HELLO_REPLY_TIMEOUT_MS
         self.send([build_hello(self._client_name, self._auth)])
         return True
 
     def _read(self, data: bytes) -> None:
-        """Decode received bytes and handle each message, stopping if one of them closes the connection."""
         connection = self._connection
         try:
             for message in receive_messages(self._protocol, data):
@@ -205,10 +195,6 @@ class ReconnectingConnection:
                 raise lost.error from None  # Both ends are tq's own code, so a protocol error is a bug.
 
     def _handle_message(self, message: m.Message) -> None:
-        """Pass a message on if the connection is open. Otherwise, treat it as the response to HELLO.
-
-        If the broker rejected HELLO, disconnect, and prefer the leader that it named for the next attempt.
-        """
         if self.is_open:
             self._on_message(message)
             return

@@ -93,7 +93,6 @@ class _CrashRun(MemoryBroker):
             self._start_workers(self._apps_without_workers.pop(), injector)
 
     def _find_paused(self) -> bytes | None:
-        """Return the ID of a paused task, or None."""
         return next((task["id"] for task in self._list_waiting() if task["reason"] == DIVERGED), None)
 
     @property

@@ -68,10 +68,6 @@ class SimulatedDriver(Runner):
     # ---- callers --------------------------------------------------------------------------------------------
 
     def run(self, operation: Operation[T]) -> T:
-        """Run a client method to its end, and return its result. ``operation`` is a generator that yields I/O actions.
-
-        Inside a ``tq.testing.inline`` block, the tasks that the method has submitted also run before this returns.
-        """
         with self._runtime.driving():
             result = super().run(operation)
             self.run_submitted_work()
@@ -89,21 +85,14 @@ class SimulatedDriver(Runner):
                 self.on_work_submitted(requests)
 
     def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Carry out one I/O action (an effect) that a client method has yielded, such as sending a request.
-
-        Simulations add one kind of effect, ``TimeSkip``. It advances virtual time until its condition holds or its time
-        is up.
-        """
         if isinstance(effect, TimeSkip):
             return self._runtime.drive(effect.is_done, effect.wait_ms / 1000)
         return super()._perform(effect, started_calls)
 
     def _pause(self, wait_ms: int) -> None:
-        """Advance the simulation by ``wait_ms`` of virtual time, with no condition that could end the pause early."""
         self._runtime.drive(lambda: False, wait_ms / 1000)
 
     def _give_up(self, calls: list[Call]) -> None:
-        """Fail each of these requests with a timeout error, unless it already has a reply."""
         for call in calls:
             self.end_call(call)
 
@@ -130,7 +119,6 @@ class SimulatedDriver(Runner):
         return is_done()
 
     def _wake_sleepers(self) -> None:
-        """Wake the waiting coroutines of task handlers whose condition now holds or whose deadline has passed."""
         for sleeper in list(self._sleepers):
             if sleeper.is_done() or (sleeper.deadline_ms is not None and sleeper.deadline_ms <= self._runtime.now_ms):
                 del self._sleepers[sleeper]
@@ -139,11 +127,7 @@ class SimulatedDriver(Runner):
     # ---- blocking and async callers -------------------------------------------------------------------
 
     def begin(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
-        """Start a request, and note its start time for the history that the simulation checks.
-
-        A request that can make a task runnable, such as a submission, is also saved for ``run_submitted_work``. That
-        lets ``tq.testing.inline`` run the task before the submitting call returns.
-        """
+        """Start a request. If it can make a task runnable, also save it for ``run_submitted_work``."""
         with self._runtime.driving():
             request = self._history.begin_request(make_request)
             if isinstance(request.message, m.Request) and request.message.CREATES_WORK:
@@ -151,7 +135,6 @@ class SimulatedDriver(Runner):
             return self._core.start(make_request, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
-        """Advance the simulation until the call is answered or times out, and return its reply or raise its error."""
         try:
             self._runtime.drive_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -162,16 +145,12 @@ class SimulatedDriver(Runner):
         return unwrap_reply(call)
 
     def end_call(self, call: Call) -> None:
-        """Fail a request (``call``) with a timeout error if it has no reply yet.
-
-        The failure is added to the recorded history of requests, against which the simulation checks tq's guarantees.
-        """
+        """Fail a request (``call``) with a timeout error if it has no reply yet."""
         if not call.done:
             self._core.give_up(call)
             self._history.record_response(call)
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
-        """Start an event subscription, while this thread has exclusive access to the simulation (``driving``)."""
         with self._runtime.driving():
             return self._core.subscribe(subscription, deadline_ms)
 
@@ -183,7 +162,6 @@ class SimulatedDriver(Runner):
     _start_call = begin
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """End an event subscription, while this thread has exclusive access to the simulation (``driving``)."""
         with self._runtime.driving():
             self._core.unsubscribe(subscription)
 
@@ -223,7 +201,6 @@ class SimulatedDriver(Runner):
         return self._runtime.now_ms
 
     def is_quiescent(self, started_ms: int) -> bool:
-        """Return whether nothing in the simulation can make progress, for a wait that began at ``started_ms``."""
         return is_quiescent(self._runtime, started_ms)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
@@ -252,7 +229,6 @@ class SimulatedDriver(Runner):
         return rows.get_nowait()
 
     def close(self) -> None:
-        """Close the client, disconnect from the simulated broker, and leave the simulation."""
         self._core.close()
         # Closing ends the open requests. Add their outcomes to the history that the simulation checks.
         self._record_finished_calls()
@@ -264,16 +240,13 @@ class SimulatedDriver(Runner):
 
     @property
     def sleeping(self) -> int:
-        """The number of task handlers' coroutines that are waiting for this client. Deadlock detection counts them."""
         return len(self._sleepers)
 
     @property
     def sessions(self) -> dict[bytes, int]:
-        """The worker sessions that this actor keeps alive automatically, with their lease counts. A client has none."""
         return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
-        """Return the virtual time at which this client next has something to do, or None."""
         # ``_wake_ms`` is on the client's monotonic clock, which is ``MONOTONIC_START_MS`` ahead of the virtual time.
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
@@ -318,7 +291,6 @@ class SimulatedDriver(Runner):
         return is_busy
 
     def _record_finished_calls(self) -> None:
-        """Add the requests that have just received a reply or an error to the history that the simulation checks."""
         for call in self._core.finished:
             self._history.record_response(call)
         self._core.finished.clear()
@@ -354,7 +326,6 @@ def virtual_deadline_ms(call: Call) -> int | None:
 
 
 def unwrap_reply(call: Call) -> Any:
-    """Return the call's reply, or raise its error."""
     if call.error is not None:
         raise call.error
     return call.reply
@@ -365,7 +336,6 @@ def _earliest(*times_ms: int | None) -> int:
 
 
 async def yield_to_other_coroutines(turns: int) -> None:
-    """Yield to the event loop ``turns`` times."""
     import anyio.lowlevel
 
     for _ in range(turns):

@@ -104,7 +104,6 @@ class HandoffLoop(ABC):
         self._pending_calls.append(lambda: self._start(attempt))
 
     def stop(self, attempt: RunningAttempt) -> None:
-        """Queue the cancellation of an attempt's handler, which happens when the loop next runs."""
         self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
@@ -134,16 +133,11 @@ class HandoffLoop(ABC):
         return resources
 
     def close_resources(self, resources: LoopResources) -> None:
-        """Make the coroutine that keeps these resources open close them, and run the loop until it is idle."""
         self._pending_calls.append(resources.close_event.set)
         self._run_until_idle()
 
     def pump(self) -> bool:
-        """Let the loop run until it is idle, and return True. Return False if it is already running or has nothing to
-        do.
-
-        The loop has something to do if a call is queued, a timer is due, or a coroutine awaits a real socket or thread.
-        """
+        """Let the loop run until it is idle. Return False if it is already running or has nothing to do."""
         if self._is_loop_running or not (self._pending_calls or self._is_due() or self._is_waiting_for_external()):
             return False
         self._run_until_idle()
@@ -175,10 +169,7 @@ class HandoffLoop(ABC):
         return True
 
     def poll_external(self) -> bool:
-        """Run the loop once to receive events from real threads or sockets, and return whether a coroutine ran.
-
-        Nothing happens if the loop is already running, has no unfinished attempts, or cannot have such events.
-        """
+        """Run the loop once to receive events from real threads or sockets, and return whether a coroutine ran."""
         if self._is_loop_running or not self.attempt_count or not self._can_have_external_events():
             return False
         self.has_run = False
@@ -190,14 +181,12 @@ class HandoffLoop(ABC):
         return self.has_run
 
     def _deliver_finished(self) -> None:
-        """Pass the outcomes of the attempts that finished on the loop to their callbacks."""
         while self._finished:
             attempt, outcome = self._finished.popleft()
             self.attempt_count -= 1
             self._callbacks.pop(attempt)(attempt, outcome)
 
     def due_ms(self) -> int | None:
-        """Return the virtual time of the paused loop's next timer, or None if it has no timer or is running now."""
         return None if self._is_loop_running else self._deadline_ms
 
     def close(self) -> None:
@@ -213,15 +202,10 @@ class HandoffLoop(ABC):
                 return
 
     def _has_exited(self) -> bool:
-        """Return whether the loop's thread has exited.
-
-        A caller that has already tested ``is_exited`` uses this method, because a type checker would assume that the
-        attribute cannot have changed since.
-        """
+        """Read ``is_exited`` again, which a type checker would assume unchanged since the caller's last test."""
         return self.is_exited
 
     def _is_due(self) -> bool:
-        """Return whether the virtual time has reached the paused loop's next timer."""
         return self._deadline_ms is not None and self._deadline_ms <= self.runtime.now_ms
 
     def _can_have_external_events(self) -> bool:
@@ -253,11 +237,9 @@ class HandoffLoop(ABC):
         return self._awaits_independent_work() and not self.runtime.scheduler.has_ready_waiter
 
     def _run_until_idle(self) -> None:
-        """Pause the simulation and let the loop's thread run until it is idle. Raises ``InternalError`` if it has
-        crashed.
+        """Pause the simulation and let the loop's thread run until it is idle.
 
-        The loop's thread gets exclusive access to the simulation for that time, because its coroutines may call a
-        client.
+        That thread gets exclusive access to the simulation meanwhile, because its coroutines may call a client.
         """
         with self.runtime.driving():
             self._is_loop_running = True
@@ -271,7 +253,6 @@ class HandoffLoop(ABC):
             ) from self._failure
 
     def _with_error_recording(self, attempt: RunningAttempt) -> RunningAttempt:
-        """Wrap the attempt's handler so that its exceptions are added to ``runtime.errors``."""
         function, id = attempt.handler.function, attempt.context.id
 
         async def run(*args: Any, **kwargs: Any) -> Any:
@@ -303,14 +284,10 @@ class HandoffLoop(ABC):
     # ---- in the loop's thread ---------------------------------------------------------------------------
 
     def time_s(self) -> float:
-        """Return the loop's monotonic time in seconds: the virtual time, plus the value at which all clocks start."""
         return (MONOTONIC_START_MS + self.runtime.now_ms) / 1000
 
     def on_idle(self, deadline_s: float) -> float:
-        """Pause the event loop and let the simulation run. The loop calls this when all of its coroutines are waiting.
-
-        If a coroutine is waiting for a real socket or thread, the loop keeps control instead, for up to
-        ``EXTERNAL_WAIT_S_MAX`` real seconds. That prevents virtual time from running ahead of the real work.
+        """Pause the idle loop and let the simulation run, unless the loop must wait for external work.
 
         ``deadline_s`` is the time of the loop's next timer. The result is the number of real seconds for which the loop
         may poll for I/O.
@@ -327,7 +304,6 @@ class HandoffLoop(ABC):
             self.runtime.scheduler.record_activity()
             return EXTERNAL_POLL_S
         self._sleeps_until_s = deadline_s
-        # Convert the timer's time from the loop's monotonic clock to virtual time.
         self._deadline_ms = None if deadline_s == math.inf else ceil_ms(deadline_s) - MONOTONIC_START_MS
         self._simulation_may_run.release()
         self._loop_may_run.acquire()  # This blocks until the simulation lets the loop run again.
@@ -354,7 +330,6 @@ class HandoffLoop(ABC):
         self._finished.append((attempt, outcome))
 
     def _main(self) -> None:
-        """Run the event loop in its own thread, and return control to the simulation when it exits or crashes."""
         self._loop_may_run.acquire()
         try:
             self.run()

@@ -172,7 +172,6 @@ class SimRuntime(SimCluster):
         self.untimed_waits = 0  # The number of waits without a timeout that are in progress.
         self._wait_changes = 0  # How often an async wait has started or ended.
         self._hosts_by_address = {parse_one(host.config.client_address): host for host in self.hosts.values()}
-        # Set each node's clock, its Raft timeouts, and the size of the parts in which it sends a snapshot.
         for host in self.hosts.values():
             host.clock.set_wall_ms(start_wall_ms)
             host.election_ms = ELECTION_MS
@@ -185,7 +184,6 @@ class SimRuntime(SimCluster):
 
     @property
     def true_wall_ms(self) -> int:
-        """The simulation's correct Unix time in milliseconds. The nodes' own clocks may differ from it."""
         return self.start_wall_ms + self.now_ms
 
     @property
@@ -214,15 +212,12 @@ class SimRuntime(SimCluster):
         return None not in group_indexes and group_indexes[0] != group_indexes[1]
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
-        """Attach the checkers that compare a newly started broker with the other nodes, if there are any."""
         broker.leadership.held_outcomes.is_enabled = False
         if not self.is_single_node:  # A single node has no other node to be compared with.
             super()._watch_broker(host, broker)
 
     def _serve(self, host: Host) -> None:
-        """Run the work that is due on a host. A single node has no peers, so it skips the checks of Raft's safety
-        rules.
-        """
+        """A single node has no peers, so it skips the checks of Raft's safety rules."""
         if self.is_single_node:
             host.serve()  # The base class would run the safety checks after this call.
         else:
@@ -297,7 +292,6 @@ class SimRuntime(SimCluster):
 
     @contextmanager
     def _exclusive_access_with_seed_note(self) -> Iterator[None]:
-        """Take exclusive access to the simulation, and add the seed and the virtual time to any invariant violation."""
         try:
             with self.driving():
                 yield
@@ -326,7 +320,6 @@ class SimRuntime(SimCluster):
                 self._advance(self.scheduler.earliest_deadline(end_ms))
 
     def _poll_external(self) -> bool:
-        """Poll the loops for events from threads and sockets, and return whether a task ran."""
         return any(loop.poll_external() for loop in list(self.loops.values()))
 
     def _run_without_time(self, is_done: Callable[[], bool]) -> bool:
@@ -336,7 +329,6 @@ class SimRuntime(SimCluster):
         ``Stopped``.
         """
         while True:
-            # Deliver all pending messages between nodes, clients and workers.
             self._settle()
             self.sync_handlers.raise_stopped(threading.get_ident())
             if is_done():
@@ -385,21 +377,16 @@ class SimRuntime(SimCluster):
             self._wait_changes += 1
 
     def run(self, for_ms: int) -> None:
-        """Run the simulation for ``for_ms`` virtual milliseconds, with exclusive access for the calling thread."""
         with self.driving():
             super().run(for_ms)
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, what: str) -> int:
-        """Run the simulation until ``condition`` holds, with exclusive access for the calling thread.
-
-        ``within_ms`` is the limit in virtual time, and ``what`` describes the condition in the error if it is exceeded.
-        """
         with self.driving():
             return super().run_until(condition, within_ms, what)
 
     def step(self) -> None:
         """Do all work that needs no time to pass, including running handlers."""
-        # ``_settle`` delivers all pending messages. Each handler that runs may send new ones.
+        # Each handler that runs may send new messages.
         self._settle()
         while self._run_handler():
             self._settle()
@@ -408,21 +395,18 @@ class SimRuntime(SimCluster):
         """Exchange messages between nodes, clients and workers until none are left."""
         while True:
             super().step()
-            # ``pump`` lets a client or worker do its pending work, and returns whether it had any. The list ensures
-            # that all of them run.
+            # The list ensures that all actors run.
             if not sum([actor.pump() for actor in list(self.actors)]):
                 break
-        # Postpone the node's periodic work as far as possible, so that the clock can skip idle time.
         if self.is_single_node:
             self._schedule_next_tick()
 
     def _run_handler(self) -> bool:
-        """Run one ``def`` task handler, or let an event loop run its coroutines. Return False if there is nothing to
-        run.
+        """Run one ``def`` handler, or let an event loop run its coroutines. Return False if there is nothing to run.
 
-        A ``def`` handler that sleeps or waits keeps the simulation running, so this method can be called from inside
-        it. Its sleep can advance the clock beyond the time that the test asked for, and no further ``def`` handler
-        starts then. A handler that waits for something else, such as a child task's result, still lets others start.
+        A ``def`` handler's sleep can advance the clock beyond the time that the test asked for, and no further ``def``
+        handler starts then. A handler that waits for something else, such as a child task's result, still lets others
+        start.
         """
         thread_id = threading.get_ident()
         # The innermost handler is asleep if no other handler has been nested since its sleep began.
@@ -434,7 +418,6 @@ class SimRuntime(SimCluster):
         )
 
     def _due_ms(self) -> int | None:
-        """Return the earliest virtual time at which a node, client, worker or event loop has work, or None."""
         due = [self._node_due_ms(), *[actor.due_ms() for actor in self.actors]]
         due += [loop.due_ms() for loop in self.loops.values()]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
@@ -453,8 +436,7 @@ class SimRuntime(SimCluster):
         return due_ms
 
     def _schedule_next_tick(self) -> None:
-        """Schedule the next periodic tick of a one-node cluster as late as possible, so that the clock can skip idle
-        time.
+        """Schedule a single node's next periodic tick as late as possible, so that the clock can skip idle time.
 
         The node keeps its normal tick rate while a bulk operation or workflow has work left. It ticks every
         ``LEASE_TICK_MS`` while a lease or session could expire because no simulated worker renews it. Otherwise, it
@@ -494,11 +476,7 @@ class SimRuntime(SimCluster):
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
     def _has_unrenewed_leases(self, leases: LeaseTable) -> bool:
-        """Return whether the broker has leases or sessions that no simulated worker renews, so that they can expire.
-
-        That is so if the broker's number of leases differs from the live workers' total, or if it has a session that is
-        not theirs.
-        """
+        """Return whether the broker has leases or sessions that no simulated worker renews, so that they can expire."""
         lease_counts_by_session: dict[bytes, int] = {}
         for actor in self.actors:
             lease_counts_by_session |= actor.sessions
@@ -518,13 +496,11 @@ class SimRuntime(SimCluster):
         # A thread that has a task handler's context variables, but is not the handler's own thread, was started by that
         # handler.
         is_started_by_handler = self.is_in_handler and not self._is_handler_thread
-        # The scheduler lets one thread at a time use the simulation.
         with self.scheduler.call(is_started_by_handler):
             yield
 
     @contextmanager
     def _release_control(self) -> Iterator[None]:
-        """Let other threads use the simulation during the block, and regain exclusive access afterwards."""
         self.scheduler.release()
         try:
             yield
@@ -568,7 +544,6 @@ class SimRuntime(SimCluster):
 
     @property
     def _is_handler_thread(self) -> bool:
-        """Whether a handler runs in this very thread."""
         return self.sync_handlers.is_running_in(threading.get_ident()) or self.current_loop() is not None
 
     @property

@@ -110,7 +110,6 @@ class SyncHandlers:
         return [frame.attempt for frame in self._stack]
 
     def is_running_in(self, thread_id: int) -> bool:
-        """Return whether a handler is running in the thread."""
         return any(frame.thread_id == thread_id for frame in self._stack)
 
     def run_one(self, thread_id: int) -> bool:
@@ -176,7 +175,6 @@ class SyncHandlers:
         return outcome
 
     def _with_error_recording(self, attempt: RunningAttempt) -> Handler:
-        """Return the attempt's handler, wrapped so that its exceptions are recorded."""
         function, id, errors = attempt.handler.function, attempt.context.id, self._errors
 
         def run(payload: bytes, context: Any) -> Any:

@@ -102,7 +102,6 @@ class ThreadScheduler:
             return
         if not had_control:
             self.acquire()
-        # A secondary caller is a thread that arrives while another thread's call is in progress.
         is_secondary_caller = bool(self._callers) if enclosing_call is None else enclosing_call.is_secondary_caller
         self._callers[thread_id] = CallingThread(
             self._count_handlers(), is_from_handler, is_secondary_caller and not had_control
@@ -129,10 +128,6 @@ class ThreadScheduler:
         self._sleep(waiter)
 
     def release(self) -> None:
-        """Give up control of the simulation.
-
-        Control passes to a thread whose wait is over, or else to a waiting thread that may advance virtual time.
-        """
         with self._mutex:
             self._give_control_to(
                 (self._find_ready() or self._find_thread_to_advance_time()) if self._waiting else None
@@ -140,9 +135,6 @@ class ThreadScheduler:
 
     def yield_control(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> None:
         """Before this thread advances virtual time, hand control to any other thread that must go first.
-
-        Another thread goes first if its wait is over. It also goes first if it may advance time, and either arrived
-        earlier or this thread may not advance time.
 
         Return when ``is_ready`` is true or this thread may advance time. ``deadline_ms`` is the virtual time at which
         this thread's wait expires.
@@ -197,12 +189,10 @@ class ThreadScheduler:
 
     @property
     def has_ready_waiter(self) -> bool:
-        """Whether a waiting thread is ready to continue."""
         return self._find_ready() is not None
 
     @property
     def is_secondary_caller(self) -> bool:
-        """Whether this thread called the simulation while another thread's call to it was still in progress."""
         caller = self._callers.get(threading.get_ident())
         return caller is not None and caller.is_secondary_caller
 
@@ -216,7 +206,6 @@ class ThreadScheduler:
 
     @property
     def waiting_secondary_caller_count(self) -> int:
-        """The number of threads that arrived during another thread's call, and are now waiting for the simulation."""
         return sum(
             caller.is_secondary_caller and thread_id in self._waiting
             for thread_id, caller in list(self._callers.items())
@@ -228,9 +217,7 @@ class ThreadScheduler:
         return min((deadline_ms for deadline_ms in deadlines_ms if deadline_ms is not None), default=None)
 
     def close(self) -> None:
-        """Make all waiting threads raise ``InvalidState``, because the simulation has ended and their waits never
-        would.
-        """
+        """Make all waiting threads raise ``InvalidState``, because their waits would never end."""
         with self._mutex:
             self._is_closed = True
             for waiter in self._waiting.values():
@@ -240,7 +227,6 @@ class ThreadScheduler:
     # ---- called with the mutex held -------------------------------------------------------------------
 
     def _find_ready(self) -> Waiter | None:
-        """Return the first waiting thread whose wait is over, or None."""
         return next((waiter for waiter in list(self._waiting.values()) if waiter.is_ready()), None)
 
     def _find_thread_to_advance_time(self, before: int | None = None) -> Waiter | None:
@@ -256,24 +242,14 @@ class ThreadScheduler:
         return None
 
     def _can_advance_time(self, thread_id: int) -> bool:
-        """Return whether a thread may advance virtual time now.
-
-        If a ``def`` task function has started since the thread entered the simulation and is still running, the answer
-        is False. Otherwise, time would run ahead of that function.
-
-        A thread that a task started may advance time only while at least one ``def`` task function is running, because
-        that function may be waiting for the thread.
-        """
         # ``_callers`` has the threads that are inside a call to the simulation. Other threads are not restricted.
         caller = self._callers.get(thread_id)
         if caller is None:
             return True
-        # A handler is a ``def`` task function. ``handlers_on_entry`` is how many were running when the thread entered.
         handlers_min = 1 if caller.is_from_handler else 0
         return handlers_min <= self._count_handlers() <= caller.handlers_on_entry
 
     def _give_control_to(self, waiter: Waiter | None) -> None:
-        """Give control of the simulation to a waiting thread and wake it. With None, no thread has control."""
         self.record_activity()
         self.controlling_thread_id = NO_THREAD
         if waiter is not None:
@@ -282,7 +258,6 @@ class ThreadScheduler:
             waiter.wakeup.release()
 
     def _add_waiter(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> Waiter:
-        """Register the calling thread as waiting until ``is_ready`` is true or virtual time reaches a deadline."""
         waiter = Waiter(threading.get_ident(), is_ready, deadline_ms)
         self._waiting[waiter.thread_id] = waiter
         return waiter

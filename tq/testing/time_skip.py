@@ -68,14 +68,9 @@ def _wait(
     is_done: Callable[[], bool],
     timeout: Seconds | None,
 ) -> Operation[T]:
-    """Run a client's wait for a task, and skip the virtual time in which nothing would happen, until ``is_done``.
+    """Pass the effects of the client's polling loop (``operation``) and their results through unchanged.
 
-    ``operation`` is the client's normal polling loop: a generator that yields I/O actions (effects) and receives their
-    results. This generator passes both through unchanged. If the broker's next timer is far away, it also yields a
-    ``TimeSkip`` between two polls.
-
-    A wait without a timeout raises ``WaitTimeout`` if the simulation is quiescent, which means that nothing can make
-    progress.
+    If the broker's next timer is far away, also yield a ``TimeSkip`` between two polls.
     """
     started_ms = runtime.now_ms
     end_ms = None if timeout is None else started_ms + to_ms("timeout", timeout)
