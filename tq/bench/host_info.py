@@ -135,7 +135,6 @@ class BackgroundLoad:
         If the last sample is too recent to give a meaningful figure, the previous percentage is returned.
         """
         total, background = self._read_cpu_use()
-        # `_last_sample` holds the same two figures from the previous measurement.
         if total - self._last_sample[0] > SAMPLE_SECONDS_MIN:
             share = (background - self._last_sample[1]) / (total - self._last_sample[0])
             self._percent = min(100.0, max(0.0, share * 100))

@@ -41,12 +41,7 @@ class NullListener:
         self._listener.close()
 
     def _serve(self) -> None:
-        """Accept connections without processing them, until the listener is stopped. Close each connection once it
-        sends data.
-
-        This applies the broker's handshake limits, so that a load generator behaves as it would against a broker. A
-        token bucket limits the rate of new connections. When too many are open, the oldest is closed.
-        """
+        """Apply the broker's handshake limits, with a token bucket for the rate of new connections."""
         open_sockets: dict[socket.socket, None] = {}  # An ordered set, oldest first.
         tokens, refilled_s = float(limits.HANDSHAKES_MAX), time.monotonic()
         with selectors.DefaultSelector() as selector:
@@ -86,7 +81,6 @@ class NullListener:
 
 
 def _read(sock: socket.socket) -> None:
-    """Read and discard one chunk of data, ignoring errors."""
     try:
         sock.recv(RECEIVE_BYTES)
     except OSError:

@@ -231,7 +231,6 @@ class Sandbox:
     """A temporary directory and the processes that run in it."""
 
     def __init__(self, prefix: str = "tq-") -> None:
-        """Create the temporary directory, whose name starts with ``prefix``."""
         self.folder = Path(tempfile.mkdtemp(prefix=prefix))
         self.processes: list[Process] = []
         self._should_keep_folder = False
@@ -279,8 +278,9 @@ class Sandbox:
         path: Sequence[Path] = (),
         environ: Mapping[str, str] | None = None,
     ) -> Process:
-        """Create a ``tq worker`` process without starting it. ``broker`` may be addresses, and ``path`` extends
-        PYTHONPATH.
+        """Create a ``tq worker`` process without starting it.
+
+        ``broker`` may be a string of addresses, and ``path`` extends PYTHONPATH.
         """
         brokers = broker if isinstance(broker, str) else broker.address
         argv = [*TQ_COMMAND, "worker", module, "--brokers", brokers, *arguments]
@@ -289,7 +289,6 @@ class Sandbox:
     def process(
         self, name: str, argv: Sequence[str], path: Sequence[Path] = (), environ: Mapping[str, str] | None = None
     ) -> Process:
-        """Create an arbitrary process without starting it."""
         paths = os.pathsep.join([*map(str, path), *filter(None, [os.environ.get("PYTHONPATH")])])
         process = Process(name, argv, self.folder, {"PYTHONPATH": paths, **(environ or {})})
         self.processes.append(process)
