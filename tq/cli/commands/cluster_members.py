@@ -201,8 +201,7 @@ class MembershipCommand:
         self._required_index: int | None = None  # The commit index when the current wait began.
 
     def wait_for_new_nodes(self) -> ClusterStatus:
-        """Wait briefly until the cluster can reach all the nodes that are to be added, and return the latest cluster
-        status.
+        """Wait briefly until the cluster can reach all the new nodes, and return the latest cluster status.
 
         A longer timeout applies while the cluster has not yet tried to connect to one of the nodes. On a timeout, the
         status is returned without an error, and the caller reports the unreachable nodes.
@@ -300,12 +299,7 @@ class MembershipCommand:
     def wait_until(
         self, is_done: Callable[[Plan, ClusterStatus], bool], *, repairing: str | None = None
     ) -> tuple[Plan, ClusterStatus]:
-        """Poll the cluster until ``is_done`` returns True for the membership change, and return the final plan and
-        status.
-
-        The plan lists the cluster's members and the remaining steps of the change. While waiting, this method prints
-        progress messages. Ctrl-C exits the command, but does not stop the change.
-        """
+        """Poll the cluster and print the progress until ``is_done``. Ctrl-C exits, but does not stop the change."""
         report_at = self._env.now() + 2 * POLL_INTERVAL_S
         self._required_index = None
         try:
@@ -327,7 +321,6 @@ class MembershipCommand:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
     def _fetch_status(self) -> ClusterStatus:
-        """Fetch the cluster's status, and fill in any fields that older brokers omit."""
         status = normalize_status(self._client.cluster_status())
         self._commit_index = max([self._commit_index, *(node["commit"] or 0 for node in status["nodes"])])
         return status
@@ -383,7 +376,6 @@ def _fail_unreported(name: str) -> NoReturn:
 
 
 def _list_leaving(status: ClusterStatus) -> list[str]:
-    """Return the IDs of the members that are being removed. ``standing`` is a node's membership status."""
     return [node["id"] for node in status["nodes"] if node["standing"] == MembershipStatus.LEAVES]
 
 
@@ -494,14 +486,12 @@ def _format_plan(plan: Plan, status: ClusterStatus, dry_run: bool) -> Iterator[s
 
 
 def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
-    """Return how many more voters can fail before the quorum is lost."""
     available_count = sum(1 for voter in voters if voter not in down)
     quorum = len(voters) // 2 + 1
     return max(0, available_count - quorum)
 
 
 def _format_role(names: list[str], noun: str) -> str:
-    """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
     return f"is a {noun}" if len(names) == 1 else f"are {noun}s"
 
 

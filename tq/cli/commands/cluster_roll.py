@@ -213,7 +213,6 @@ class RollingRestart:
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
         def is_remaining(node: NodeStatus) -> bool:
-            """Return whether a node needs a restart: it was selected, or else it is reachable and not yet upgraded."""
             if self.selected_ids:
                 return node["id"] in self.selected_ids
             if not node["reachable"]:
@@ -331,7 +330,6 @@ class RollingRestart:
         return [node["id"] for node in self.status["nodes"] if not node.get("joining")]
 
     def _abort(self, node: NodeStatus, reason: str, code: int) -> NoReturn:
-        """Exit with the reason, the cluster's status and the command that resumes the restart."""
         try:
             self.status = wait_ready.normalize_status(self.client.cluster_status())
             status_lines = _describe_status(self.status)

@@ -125,7 +125,6 @@ def _print_events(
 
 
 def _print_event(env: CliEnv, output: Format, event: Any) -> None:
-    """Print an event as JSON, as tab-separated fields for a pipe, or fitted to the terminal."""
     row = render.to_json(event)
     if output is not Format.TABLE:
         render.print_json_line(row)

@@ -140,7 +140,6 @@ def replay(
 
 
 def _list_ids(client: Client, queue: str | None, type: str | None) -> Iterator[str]:
-    """Yield the IDs of all unfinished durable tasks, optionally only those of one queue or type."""
     cursor = None
     while True:
         page = client.durable_tasks(queue=queue, type=type, limit=500, cursor=cursor)
@@ -161,10 +160,6 @@ def _list_dead_ids(client: Client, loaded: LoadedApp, queue: str | None, type: s
 def _fetch_histories(
     client: Client, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
 ) -> Iterator[ExportedHistory]:
-    """Yield each task's exported step history, and also save it in ``directory`` if that is set.
-
-    With ``may_be_purged``, a task that no longer exists is skipped instead of raising ``NotFound``.
-    """
     from tq.model.exported_history import ExportedHistory
 
     is_warned = False

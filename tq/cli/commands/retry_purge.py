@@ -211,7 +211,6 @@ class BulkCommand:
             )
 
     def _run_for_ids(self, ids: list[str], dry_run: bool, yes: bool) -> None:
-        """Preview or apply the action for the given task IDs. Only a purge asks for confirmation."""
         if dry_run:
             self.preview_ids(ids)
             return
@@ -235,7 +234,6 @@ class BulkCommand:
         return " and ".join([*plain_tasks, *([_describe_groups(self.client, groups)] if groups else [])])
 
     def apply_to_ids(self, ids: list[str]) -> None:
-        """Apply the action to each ID and print the resulting states."""
         from tq.cli.failed_owners import suggest_owner_retries
 
         changes = self._apply_many(ids, **self.action_options)
@@ -274,13 +272,11 @@ class BulkCommand:
         rows, groups = [], []
         for id in ids:
             try:
-                # `parts=0` omits large data such as the payload and the result.
                 info = self.client.get(id, parts=0)
             except TqError as error:
                 rows.append({"id": id, "state": error.message})
                 continue
             rows.append(render.to_json(info))
-            # Only a group has members.
             if info.members is not None:
                 groups.append(id)
         render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
@@ -368,7 +364,6 @@ class BulkCommand:
             )
 
     def _suggest_run_again(self) -> None:
-        """For ``tq retry``, explain a likely reason why a task could not be retried, and name the alternative."""
         if self.action == "retry":
             print_message(
                 "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task. "
@@ -398,7 +393,6 @@ def _iter_member_ids(client: Client, groups: list[str], seen: set[str]) -> Itera
     for group in groups:
         cursor = None
         while True:
-            # `parts=0` omits large data such as payloads and results.
             page = client.group_members(group, parts=0, limit=MEMBERS_PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.id not in seen and info.state != PURGED:
@@ -434,12 +428,6 @@ class _JobProgress:
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
-        """Print the progress of a running bulk operation, given its latest status ``job``.
-
-        The first call prints the operation's ID (``job.operation``), if the broker lists the operation. The number of
-        changed tasks (``job.done``) is printed whenever it differs from the last one. Nothing is printed once the
-        operation has finished.
-        """
         previous, self._job = self._job, job
         if job.finished:
             return
@@ -458,7 +446,6 @@ class _JobProgress:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _error: object, _trace: object) -> None:
-        """End the progress line if there is one. After Ctrl-C, report whether the operation continues, and exit."""
         if self._is_drawn:
             print_message("")
         if kind is KeyboardInterrupt:
@@ -466,7 +453,6 @@ class _JobProgress:
             raise typer.Exit(EXIT_INTERRUPTED)
 
     def _describe_interruption(self) -> str:
-        """Return the message to print after Ctrl-C, which tells the user whether the bulk operation continues."""
         job = self._job
         if job is None:
             return (

@@ -165,7 +165,6 @@ def _format_relative_time(epoch: float, env: CliEnv) -> str:
 
 
 def _truncate_value(text: str) -> str:
-    """Escape a value, and truncate it to ``VALUE_CELLS_MAX`` characters."""
     escaped = escape_line(text[: VALUE_CELLS_MAX + 1])
     if len(text) <= VALUE_CELLS_MAX:
         return escaped
@@ -222,7 +221,6 @@ def format_short_error(error: Sequence[str] | None) -> str:
 
 
 def bytes_to_json(value: bytes | None) -> Any:
-    """Represent bytes as text if they are UTF-8, and otherwise as base64."""
     if value is None:
         return None
     try:
@@ -253,9 +251,7 @@ def _print_table(
     width: int,
     unshortened: Collection[str],
 ) -> None:
-    """Print a table that fits a terminal of ``width`` columns and ``lines_max`` lines, and report any hidden rows and
-    columns.
-    """
+    """Print a table that fits ``width`` columns and ``lines_max`` lines, and report what it hides."""
     from tq.cli.output.table import Cell, lay_out
 
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 1)]
@@ -298,7 +294,6 @@ def _describe_hidden_columns(columns: Sequence[str]) -> str:
 
 
 def report_hidden(row_count: int, columns: Sequence[str]) -> None:
-    """Tell the user how many rows and which columns did not fit on the terminal."""
     if row_count:
         print_message(f"{row_count:,} more not shown: terminal too short")
     if columns:
@@ -310,10 +305,6 @@ def _apply_style(env: CliEnv, text: str, style: str | None) -> str:
 
 
 def _build_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> Column:
-    """Return the title, alignment and shortening rule of a table column, derived from its field name and its values.
-
-    ``unshortened`` lists the columns of this table that must never be shortened.
-    """
     from tq.cli.output.table import Column
 
     is_number = all(
