@@ -33,11 +33,6 @@ class LimitedHttpProtocol(H11Protocol):
         *arguments: Any,
         **options: Any,
     ) -> None:
-        """Create the protocol for one connection. The remaining arguments are passed to Uvicorn.
-
-        All of a server's connections share the two dictionaries, which serve as sets with the oldest item first.
-        ``new_connections`` have not sent a request yet, and ``idle_connections`` are between requests.
-        """
         super().__init__(*arguments, **options)
         self._new_connections = new_connections
         self._idle_connections = idle_connections
@@ -60,10 +55,7 @@ class LimitedHttpProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Process received data, and remove the connection from the list of idle connections.
-
-        Once Uvicorn has parsed a request, which sets ``cycle``, also remove it from the list of new connections.
-        """
+        """Uvicorn sets ``cycle`` once it has parsed a request, and the connection is then no longer new."""
         self._idle_connections.pop(self, None)
         super().data_received(data)
         if self.cycle is not None:
@@ -76,7 +68,6 @@ class LimitedHttpProtocol(H11Protocol):
         unparsed_bytes, _is_closed = self.conn.trailing_data
         if self.timeout_keep_alive_task is None or unparsed_bytes:
             return
-        # The limit is the one that a broker applies to connections that have not completed their handshake.
         if len(self._idle_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._idle_connections))
             del self._idle_connections[oldest]
@@ -104,11 +95,7 @@ class LimitedHttpProtocol(H11Protocol):
         )
 
     def _check_timeout(self, previous_cycle: object) -> None:
-        """Abort the connection if the server has been waiting for the same request since the previous check.
-
-        Uvicorn creates a new ``cycle`` object for each request, and ``previous_cycle`` is the one from the previous
-        check. It is a sentinel that matches no cycle if the server was not waiting for a request then.
-        """
+        """Abort the connection if the server has been waiting for the same request since the previous check."""
         if previous_cycle is self.cycle and self.is_request_due:
             self.transport.abort()
         else:

@@ -60,7 +60,6 @@ class ForwardedHeadersMiddleware:
         self._proxies = proxies
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Set the request's client address and scheme from the ``X-Forwarded-*`` headers of a trusted proxy."""
         if scope["type"] == "http" and scope["client"]:
             peer, port = scope["client"]
             headers = Headers(scope=scope)

@@ -177,10 +177,7 @@ def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningSte
 
 
 def _is_same_run(step: StepInfo, reported: RunningStep) -> bool:
-    """Return whether a step in the history is the same execution that a worker's heartbeat reported as running.
-
-    The names must match. If the step has finished, the reported start must also lie within its run time.
-    """
+    """Return whether a step in the history is the same execution that a worker's heartbeat reported as running."""
     return step.name == reported.name and (
         step.ended_at is None or step.started_at - START_TOLERANCE_S <= reported.started_at < step.ended_at
     )

@@ -109,11 +109,7 @@ class _Component:
 
 
 def build_graph(members: Sequence[TaskInfo]) -> Graph:
-    """Lay out a group's members and their dependencies. Dependencies on tasks outside the group are omitted.
-
-    Connected components are placed from left to right on a grid, and wrap like text. A layer of tasks that spans
-    several columns has a frame. Edges connect to that frame instead of the tasks, and duplicate edges are merged.
-    """
+    """Lay out a group's members and their dependencies. Dependencies on tasks outside the group are omitted."""
     by_id = {task.id: task for task in members}
     parents = {task.id: [id for id, _on in task.depends_on if id in by_id] for task in members}
     graph = Graph()
@@ -134,7 +130,7 @@ def build_graph(members: Sequence[TaskInfo]) -> Graph:
             boxes[id] = frames[component.frame_indexes[id]] if id in component.frame_indexes else box
         left += component.columns
         line_height = max(line_height, component.rows)
-    # `on` is the outcome that the dependency requires, such as success. The dictionary serves as an ordered set.
+    # The dictionary serves as an ordered set, which merges duplicate edges.
     connections = {
         (on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes
     }
@@ -163,11 +159,7 @@ def _find_components(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
 
 
 def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]]) -> _Component:
-    """Assign grid positions to the tasks of one connected component.
-
-    A task's layer is the length of its longest chain of dependencies. Each layer is sorted by the average row of its
-    tasks' parents, and centred vertically. A layer that is too tall is split into several columns inside a frame.
-    """
+    """Assign grid positions. Each layer is sorted by the average row of its tasks' parents, and centred vertically."""
     level: dict[str, int] = {}
     for id in TopologicalSorter({id: parents[id] for id in ids}).static_order():
         level[id] = 1 + max((level[parent] for parent in parents[id]), default=-1)

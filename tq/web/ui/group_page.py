@@ -37,13 +37,9 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for a task group's page.
 
-    A group whose members fit on one page gets a dependency graph and a timeline. The first page of a larger group gets
-    member counts by task type instead. Counting takes many requests, so an automatic refresh (``is_refresh``) skips it,
-    and the browser keeps showing the earlier counts.
-
-    Raises:
-        NotFound: The group does not exist.
-        InvalidRequest: The ID belongs to a task.
+    Counting members takes many requests, so an automatic refresh (``is_refresh``) skips it, and the browser keeps
+    showing the earlier counts. Raises ``NotFound`` if the group does not exist, and ``InvalidRequest`` if the ID
+    belongs to a task.
     """
     client = context.client
     with translate_cursor_errors(cursor):
@@ -83,7 +79,6 @@ async def _draw(client: AsyncClient, id: str, now: float) -> dict[str, Any]:
 
 
 async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
-    """Return a task with its result but without its payload, or None if it cannot be fetched."""
     return await fetch_or_none(client.get(id, parts=PART_RESULT))
 
 
@@ -112,7 +107,6 @@ async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, in
     cursor = None
     with anyio.move_on_after(COUNT_TIMEOUT_S):
         while True:
-            # ``NO_PARTS`` omits each member's payload, result and attempts.
             page = await client.group_members(id, parts=NO_PARTS, limit=TASKS_MAX, cursor=cursor)
             counts.update(member.type for member in page.tasks)
             cursor = page.cursor

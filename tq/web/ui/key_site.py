@@ -104,7 +104,6 @@ class KeySite(Site):
         return self.render(request, None, "login.html", status, login_error=login_error, next=next_)
 
     async def _sign_out(self, request: Request) -> Response:
-        """Delete the login cookie and redirect to the sign-in page. A request from another site is rejected."""
         try:
             self._api.check_page_request(request)
         except TqError as error:
