@@ -141,16 +141,13 @@ async def _serve(
     print_line: PrintLine,
     hooks: Hooks,
 ) -> int:
-    """Run ``tq dev``: start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them
-    again.
+    """Start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them again.
 
-    Return the command's exit code. With several brokers, this also serves the control socket that ``tq dev --kill`` and
-    ``tq dev --start`` connect to.
+    With several brokers, this also serves the control socket for ``tq dev --kill`` and ``tq dev --start``.
     """
     shutdown = Shutdown()
 
     def on_exit(process: Subprocess, description: str) -> None:
-        """Shut everything down when the first subprocess exits unexpectedly."""
         if shutdown.cause is None:
             print_line("dev", f"the {process.name} {description}. See its output above. Shutting down.")
             shutdown.cause = process
@@ -177,7 +174,6 @@ async def _serve(
                     nursery.start_soon(
                         control_socket.serve, port, partial(brokers.handle_command, nursery), partial(print_line, "dev")
                     )
-                # Print each task as it finishes, until the returned function is called.
                 stop_following_tasks = hooks.follow_tasks(_join_addresses(nodes))
                 await worker.start(nursery)
                 await shutdown.requested.wait()
@@ -213,7 +209,6 @@ def _join_addresses(nodes: Sequence[NodeAddresses]) -> str:
 
 
 def worker_command(options: DevOptions, nodes: Sequence[NodeAddresses]) -> list[str]:
-    """Return the arguments of the ``tq worker`` command that ``tq dev`` runs."""
     command = [
         "worker",
         options.module,
