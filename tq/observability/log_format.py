@@ -41,7 +41,6 @@ class Line(str):
 
     @classmethod
     def of(cls, text: str, values: Values) -> Line:
-        """Return the rendered ``text`` as a string that also carries the ``values`` that it was rendered from."""
         line = cls(text)
         line.values = values
         return line
@@ -62,7 +61,6 @@ def escape_entry(text: str, *, keep_colours: bool = False) -> str:
 
 
 def safe_repr(value: object) -> str:
-    """Return ``repr(value)``, or a placeholder if that raises."""
     try:
         return repr(value)
     except Exception as error:  # noqa: BLE001 - the application's __repr__
@@ -70,7 +68,6 @@ def safe_repr(value: object) -> str:
 
 
 def safe_str(value: object) -> str:
-    """Return ``str(value)``, or a placeholder if that raises."""
     try:
         return str(value)
     except Exception as error:  # noqa: BLE001 - the application's __str__
@@ -143,7 +140,6 @@ def values_of(record: logging.LogRecord) -> Values:
     Raises if the record's format string does not fit its arguments.
     """
     extra = {name: value for name, value in vars(record).items() if name not in RECORD_ATTRIBUTES}
-    # A ``Line`` is an already rendered message that carries its original values.
     if isinstance(record.msg, Line) and not record.args:
         values = dict(record.msg.values)
     elif isinstance(record.msg, dict) and "_logger" in extra:  # structlog's `wrap_for_formatter`
@@ -175,9 +171,6 @@ class JsonRenderer:
         self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
-        """Render the values as JSON, with any exception as a structured traceback. Unencodable values become
-        strings.
-        """
         error = error_of(values)
         # The traceback goes under "exception", so an application's value with that name is renamed.
         line = rename_clashing_keys(values, () if error is None else ("exception",))
@@ -191,7 +184,6 @@ class JsonRenderer:
             return json.dumps({name: _make_encodable(value, ()) for name, value in line.items()})
 
     def _describe_error(self, error: BaseException) -> object:
-        """Return the exception's traceback as JSON-compatible data, or its ``repr`` if that fails."""
         try:
             return self._frames((type(error), error, error.__traceback__))
         except Exception:  # noqa: BLE001 - an exception with unusual attributes

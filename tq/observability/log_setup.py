@@ -111,7 +111,6 @@ class _Settings:
 
 
 def is_json() -> bool:
-    """Return whether this process has configured its log to use the JSON format."""
     return "json" in current_settings()
 
 
@@ -155,14 +154,11 @@ def _render(_logger: Any, _method: str, values: Values) -> Line:
 
 
 def write(values: Mapping[str, Any]) -> None:
-    """Render a line and write it to the log."""
     assert _Settings.lines is not None, "log_setup.configure must be called first"
     _Settings.lines.write(f"{render_line(values)}\n")
 
 
 class _Formatter(logging.Formatter):
-    """A ``logging`` formatter that renders records in the format of tq's log."""
-
     def format(self, record: logging.LogRecord) -> str:
         return render_line(values_of(record))
 
@@ -220,7 +216,6 @@ class LineWriter:
         self._format = format_
 
     def write(self, text: str) -> None:
-        """Write ``text``, or count it as lost if that fails. If earlier lines were lost, first report how many."""
         try:
             if self.lost:
                 self._write(self._format_loss_report())
@@ -391,14 +386,11 @@ class JsonStream(io.TextIOBase, PrintBuffer):
             self._partial.context.run(self._log, text)
 
     def _log(self, text: str) -> None:
-        """Write printed text to the JSON log: unchanged if every line is a JSON object, and otherwise as an entry's
-        message.
-        """
+        """Log printed text unchanged if every line is a JSON object, and otherwise as an entry's message."""
         if None not in map(parse_json_line, text.split("\n")):
             self._lines.write(f"{escape_json_controls(text)}\n")
         else:
             values = {"level": "info", "logger": self._name, "event": text}
-            # The process may have configured a filter that drops some printed lines.
             if _Settings.line_filter is None or _Settings.line_filter(values):
                 entry = with_fields(_with_timestamp(values), _Settings.fields())
                 self._lines.write(f"{_JSON_RENDERER(entry)}\n")

@@ -38,16 +38,14 @@ class Encoder:
     """
 
     def __init__(self, accept: str = "") -> None:
-        """Choose OpenMetrics 1.0.0 if the ``Accept`` header lists OpenMetrics, and the Prometheus text format
-        otherwise.
+        """Choose the format from the ``Accept`` header.
 
         Large metric families are encoded in pieces that are concatenated afterwards. That is known to work only for
-        these two formats, so the caller's header is not passed on to ``choose_encoder``.
+        OpenMetrics 1.0.0 and the Prometheus text format, so the header is not passed on to ``choose_encoder``.
         """
         is_openmetrics = OPENMETRICS_TYPE in accept
         self._encode: Callable[[Any], bytes]
         self._encode, self.content_type = choose_encoder(f"{OPENMETRICS_TYPE};version=1.0.0" if is_openmetrics else "")
-        # The marker that must end a complete response. Only OpenMetrics has one.
         self.end = OPENMETRICS_END if is_openmetrics else b""
 
     def encode(self, family: Metric) -> bytes:

@@ -110,11 +110,6 @@ def install() -> None:
 
 
 def _is_not_current_log_call(record: logging.LogRecord) -> bool:
-    """Return False for the record that tq's logging hooks are currently handling in this thread.
-
-    This is a filter for ``logging.lastResort``, which writes records that have no handler. tq writes those records
-    itself, so they would otherwise appear twice.
-    """
     return _thread.log_call is None or _thread.log_call.record is not record
 
 
@@ -152,14 +147,9 @@ def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable
 
 
 def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any]:
-    """Wrap ``Logger.callHandlers``, so that tq sees what the application's handlers do with each log record.
-
-    If no handler writes a record to the console, tq writes it to the worker's log. tq also keeps the record, to attach
-    it to the task's error if the attempt fails.
-    """
+    """Wrap ``Logger.callHandlers``, so that tq sees what the application's handlers do with each log record."""
 
     def call(logger: logging.Logger, record: logging.LogRecord) -> None:
-        """Pass the record to the logger's handlers, and then write it and keep it as necessary."""
         loggers = list(_iter_with_ancestors(logger))
         handlers_including_null = [handler for ancestor in loggers for handler in ancestor.handlers]
         handlers = [handler for handler in handlers_including_null if not isinstance(handler, logging.NullHandler)]
@@ -328,8 +318,7 @@ def _as_written(accepted: _AcceptedRecord) -> Values | None:
 
 
 def _differs(written: Values, logged: Values) -> bool:
-    """Return whether a handler changed or removed any of the values that were logged, which suggests that it redacted
-    them.
+    """Return whether a handler changed or removed a logged value, which suggests that it redacted the value.
 
     Values are compared by identity or as strings, because an application's ``__eq__`` may raise.
     """
@@ -358,11 +347,7 @@ def _wrap_handler(handler: logging.Handler) -> None:
 
 
 def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
-    """Call a handler's original ``emit``, and note that the handler accepted the record of the current log call.
-
-    Of the handlers that write to standard output or error, only the first writes the record, so that it appears in the
-    worker's log once. The worker's log rate limit applies to that handler.
-    """
+    """Call a handler's original ``emit``, and note that the handler accepted the record of the current log call."""
     log_call = _thread.log_call
     # The record did not come straight from a logger. For example, another handler or a queue has forwarded it.
     if log_call is None or log_call.emitting is not None or handler not in log_call.handlers:
@@ -390,16 +375,11 @@ def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], r
 
 
 def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str], record: logging.LogRecord) -> str:
-    """Replace a handler's ``format`` method, whose original is ``format_``, and return the text for the handler to
-    write.
+    """Replace a handler's ``format`` method, whose original is ``format_``.
 
     The original's text is saved in ``accepted``, so that tq can later tell whether the handler redacted the record.
-
-    Text for standard output or error is also made safe: control characters are escaped, and tq's secrets are masked.
-    tq's own format is used instead of the handler's if the handler has the default format, or if the worker logs JSON
-    and the handler does not.
+    Text for a console handler has its control characters escaped and tq's secrets masked, and may get tq's format.
     """
-    # `accepted` is tq's note about the handler that is currently emitting this thread's log record, if there is one.
     accepted = None if _thread.log_call is None else _thread.log_call.emitting
     is_direct = accepted is not None and accepted.handler is handler
     if accepted is None or not is_direct:  # The record was forwarded, so the text is noted in a throwaway entry.
@@ -442,9 +422,7 @@ def _has_default_format(handler: logging.Handler) -> bool:
 
 
 def _is_console(handler: logging.Handler) -> bool:
-    """Return whether the handler writes directly to standard output or error. A rich handler counts only in a text
-    log.
-    """
+    """A rich handler counts as a console handler only in a text log."""
     if isinstance(handler, logging.StreamHandler):
         return is_standard_stream(handler.stream)
     return not log_setup.is_json() and _is_rich(handler)
@@ -523,17 +501,9 @@ def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
 
 
 def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
-    """Wrap ``dictConfig`` or ``fileConfig``, so that existing loggers stay enabled.
-
-    Both functions disable existing loggers by default, which often silences an application by accident. The loggers
-    stay enabled even with an explicit ``disable_existing_loggers=True``, but their records are then no longer attached
-    to task errors.
-    """
+    """Wrap ``dictConfig`` or ``fileConfig``, so that existing loggers stay enabled."""
 
     def run(*args: Any, **kwargs: Any) -> None:
-        """Apply the configuration, re-enable the loggers that it disabled, and remember those that were disabled on
-        purpose.
-        """
         loggers = [
             candidate for candidate in logging.root.manager.loggerDict.values() if isinstance(candidate, logging.Logger)
         ]
