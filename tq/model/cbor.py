@@ -78,20 +78,14 @@ _BYTES_HEADERS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(
 
 
 def loads(data: bytes) -> Any:
-    """Decode exactly one CBOR value that fills ``data``, and check that it contains only the types that tq supports.
-
-    Raises ValueError for any invalid input.
-    """
+    """Decode exactly one CBOR value that fills ``data``, and check that it contains only the types that tq supports."""
     value = loads_shaped(data)
     require_plain(value)
     return value
 
 
 def loads_shaped(data: bytes) -> Any:
-    """Decode exactly one CBOR value, but skip the slow check for unsupported types that ``loads`` makes.
-
-    The caller must check the exact type of every item that it uses.
-    """
+    """Decode like ``loads``, but leave it to the caller to check the exact type of every item that it uses."""
     return _read(_readers, CBOR_DEPTH_MAX, data)
 
 
@@ -147,10 +141,7 @@ _entry_readers: list[Reader] = []
 
 
 def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
-    """Decode exactly one CBOR value with a decoder from the pool ``readers``. Raise ValueError for invalid input.
-
-    Creating a decoder costs as much as decoding a small message. A decoder that fails is not returned to the pool.
-    """
+    """Decode exactly one CBOR value with a decoder from the pool ``readers``. Raise ValueError for invalid input."""
     try:
         reader = readers.pop()
     except IndexError:
@@ -204,10 +195,7 @@ def loads_with_header_check(data: bytes, depth_max: int) -> Any:
 
 
 def require_plain(value: object) -> None:
-    """Raise ValueError unless a decoded value consists only of the types that tq supports.
-
-    These are None, booleans, 64-bit integers, finite floats, strings, bytes, lists, and maps with string keys.
-    """
+    """Raise ValueError unless a decoded value consists only of the types that tq supports."""
     if type(value) in _ALWAYS_PLAIN:
         return
     pending = [value]

@@ -37,7 +37,6 @@ class StreamEntry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The approximate memory that the entry uses, in bytes: its message plus a fixed overhead."""
         return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(self.message)
 
 
@@ -72,11 +71,7 @@ class StreamBuffer:
             self._add(StreamEntry(EntryKind.PART, source.step_id, message))
 
     def _admit(self, source: Source) -> bool:
-        """Return whether to keep a partial result, given the step execution (``source``) that produced it.
-
-        A step can run more than once. Results from an execution older than the latest one seen are dropped. The first
-        result of a newer execution adds a RESTART entry to the stream, which tells listeners to discard the step's
-        earlier results.
+        """Return whether to keep a part from this execution of a step. A newer execution adds a RESTART entry.
 
         The latest execution is tracked for at most STEPS_MAX steps. The oldest step is forgotten first.
         """
@@ -111,7 +106,6 @@ class StreamBuffer:
         start of the stream. If the entries after the offset were already dropped, or the offset does not belong to this
         buffer, reading starts at the oldest entry and the third value is true.
         """
-        # `last` is the offset of the newest entry, so this is the offset just before the oldest retained one.
         dropped_through = self.last - len(self._entries)
         # `_start` is the offset just before the stream's first entry.
         position = after or self._start

@@ -76,7 +76,6 @@ def promise_id(queue: str, name: str, key: str) -> bytes:
     promise.
     """
     digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
-    # All other IDs that tq generates start with a timestamp, so the prefix sets these apart.
     return PROMISE_ID_PREFIX + digest.digest()
 
 
@@ -302,7 +301,6 @@ def _overhead_bytes(name: str, queue: str, priority: int, field_count: int) -> i
 
 
 def _is_valid_name(text: object) -> bool:
-    """Return whether a value is a valid task type or queue name: a string of allowed length and allowed characters."""
     return text.__class__ is str and 0 < len(text) <= limits.NAME_CHARS_MAX and is_name(text)
 
 
@@ -391,10 +389,6 @@ def check_retry(value: Any) -> Retry:
 
 
 def _check_unique(value: Any) -> tuple[str, int]:
-    """Validate a task's ``unique`` option, and return (key, during). Raises InvalidRequest.
-
-    ``during`` says in which states the task blocks duplicates with the same key.
-    """
     if type(value) is not list or len(value) != 2:
         raise InvalidRequest.of("unique", value, "must be [key, during]")
     key, during = value
@@ -493,7 +487,6 @@ def _check_debounce(value: Any) -> tuple[str, int, int]:
         raise InvalidRequest.of("debounce", value, "must be [key, wait_ms, at_most_ms]")
     key, wait_ms, at_most_ms = value
     checks = (
-        # These are the validators for `wait_ms` and `at_most_ms`.
         _integer_checker("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
         _integer_checker("debounce.at_most_ms", 0, limits.DURATION_MS_MAX),
     )
@@ -522,7 +515,6 @@ def _pack_key(value: tuple[str, Any]) -> Any:
 
 
 def _check_headers(value: Any) -> tuple[tuple[str, str], ...]:
-    """Validate a task's headers and their total size, and return them as sorted (name, value) pairs."""
     if type(value) is not dict:
         raise InvalidRequest.of("headers", value, "must be a map of strings to strings")
     size = 0
@@ -670,8 +662,7 @@ _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 
 def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
-    """Parse the header of the CBOR item at ``offset``. Return its major type, its argument and the offset of its
-    content.
+    """Return the major type, the argument and the content's offset of the CBOR item at ``offset``.
 
     The argument is the item's length or integer value. The top three bits of the first byte are the major type. The low
     five bits hold an argument below 24 directly, and otherwise say how many argument bytes follow. Raises ValueError.
@@ -690,13 +681,7 @@ def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
 
 
 def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
-    """Decode a task spec that may end with a map of options. Return its leading fields and its validated option values.
-
-    The option values are the fields of ``Spec`` after ``priority``. The common case, in which the only option is the
-    JSON content type, has a fast path. Validation results for small option maps are cached, because many tasks share
-    the same options. ``format_`` is the format of the log entry, which limits the allowed options. None allows all of
-    them.
-    """
+    """Return a spec's leading fields and its validated option values, as ``_check_options`` returns them."""
     leading_fields = _strip_json_option(raw)  # Empty unless the JSON content type seems to be the only option.
     if leading_fields:
         try:
@@ -742,8 +727,7 @@ _decode_numbers_cached: Final = lru_cache(maxsize=1_024)(_decode_numbers)
 
 
 def _flatten_options(options: bytes) -> list[Any]:
-    """Decode a task's CBOR map of options into the list ``[number, value, number, value, ...]``. Empty bytes give
-    ``[]``.
+    """Decode a CBOR map of options into the list ``[number, value, number, value, ...]``.
 
     In CBOR, a map of N pairs has the same content as an array of 2N items. The map's header is therefore replaced with
     an array header (0x98 and the count), so that the decoder never builds a map with integer keys.
@@ -775,11 +759,7 @@ def _highest_format(encoded_tasks: Iterable[bytes], format_by_option: Mapping[in
 
 
 def _format_of_options(options: bytes, format_by_option: Mapping[int, int]) -> int:
-    """Return the lowest log entry format that supports an encoded map of options. Raises ValueError.
-
-    ``format_by_option`` maps option numbers to the formats that they need. Decoding is skipped unless the encoded
-    options contain the number of an option that is newer than format 1 (``_NEWER_OPTION_MARKERS``).
-    """
+    """Return the lowest log entry format that supports an encoded map of options. Raises ValueError."""
     if _NEWER_OPTION_PATTERN.search(options) is None:
         return 1
     numbers = _option_numbers(options)
