@@ -72,14 +72,11 @@ class FrameReader:
         self._missing_bytes = 0
 
     def receive(self, data: bytes) -> None:
-        """Append bytes from the socket to the unread input, and discard the input that was already parsed."""
         self._data = self._data[self._offset :] + data if self._offset < len(self._data) else data
         self._offset = 0
 
     def next_frame(self) -> tuple[int, bytes] | None:
-        """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError for an invalid
-        length.
-        """
+        """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError."""
         # An earlier call received only part of a frame.
         if self._missing_bytes:
             return self._continue_frame()
@@ -148,7 +145,6 @@ class FrameReader:
         return True
 
     def _continue_frame(self) -> tuple[int, bytes] | None:
-        """Add buffered bytes to the incomplete frame, and return the frame if it is now complete."""
         chunk = memoryview(self._data)[self._offset : self._offset + self._missing_bytes]
         self._buffer(chunk)
         self._offset += len(chunk)

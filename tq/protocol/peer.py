@@ -146,8 +146,7 @@ class Keepalive:
     def on_busy(self, now_ms: int) -> None:
         """Record that a request was sent while no reply was due, so that the broker's silence counts from now.
 
-        ``now_ms`` is when the request was created, which can precede the last data received. After a long idle time, a
-        NAT may have dropped the connection, so that case is noted and gets shorter timeouts.
+        ``now_ms`` is when the request was created, which can precede the last data received.
         """
         self.is_polling = False
         self.is_after_long_idle = now_ms - self.silent_since_ms >= LONG_IDLE_MS
@@ -155,10 +154,6 @@ class Keepalive:
 
     @property
     def _interval_ms(self) -> int:
-        """The silence after which to ping.
-
-        It is shorter after a long idle time, because a NAT or load balancer may have dropped the connection.
-        """
         return min(self.ping_after_ms, RESUMED_PING_AFTER_MS) if self.is_after_long_idle else self.ping_after_ms
 
     def next_deadline_ms(self, *, is_busy: bool = True) -> int:
@@ -170,12 +165,7 @@ class Keepalive:
         return self.silent_since_ms + (self._interval_ms if is_busy else IDLE_PING_AFTER_MS)
 
     def poll(self, now_ms: int, *, is_busy: bool = True) -> Liveness:
-        """Return whether the broker is alive, must be pinged now, or is dead.
-
-        A broker that has been silent for too long must be pinged, and the ping is recorded as sent. The broker is dead
-        if it then stays silent until the next deadline. ``is_busy`` means that requests are in flight, which makes the
-        ping due sooner.
-        """
+        """Return whether the broker is alive, must be pinged now, or is dead. A due ping is recorded as sent."""
         if now_ms < self.next_deadline_ms(is_busy=is_busy):
             return Liveness.ALIVE
         # The first request after a long idle time has a shortened deadline. If this check comes well after it, this
