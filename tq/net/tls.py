@@ -67,7 +67,6 @@ class TlsSocket(_SocketBase):
         return _receive(super().recv_into, buffer, nbytes, flags)
 
     def send(self, data: Any, flags: int = 0, *args: Any, **kwargs: Any) -> int:
-        """Send like a plain non-blocking socket, which raises BlockingIOError if it cannot accept data yet."""
         try:
             return super().send(data, flags, *args, **kwargs)  # gevent adds a timeout.
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -159,9 +158,7 @@ def _read_ca_file(ca_file: str) -> bytes:
 
 
 def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContext:
-    """Return a TLS context that trusts the CAs in ``ca_data``, or the system's CAs if that is None. Raises
-    ConfigError.
-    """
+    """Return a TLS context that trusts the CAs in ``ca_data``, or the system's CAs if that is None."""
     certificates = None if ca_data is None else user_files.to_cadata(ca_data)
     try:
         if certificates is not None and not certificates:
