@@ -138,7 +138,6 @@ class ReceiveBudget:
         """Free the sender's share, because its message is complete or abandoned. This is idempotent."""
         upload = self._uploads.pop(sender, None)
         if upload is not None:
-            # The upload may be paused. Paused uploads are listed separately for small and large messages.
             self._waiting[upload.is_large].pop(sender, None)
             # Set its share to zero, which may leave room for other paused uploads.
             self._charge(upload, 0)
@@ -159,11 +158,8 @@ class ReceiveBudget:
                 self._has_waiters = self._new_event()  # An event cannot be cleared, so it is replaced.
 
     def abort_stalled(self) -> None:
-        """Disconnect the senders whose uploads have made too little progress for ``STALLED_S``. Paused uploads are
-        exempt.
-        """
+        """Disconnect the senders whose uploads have stalled. Paused uploads are exempt."""
         cutoff_s = self._now_s() - STALLED_S
-        # Only a paused upload has a `resume_event`. `progress_s` is the time of an upload's last progress.
         for upload in [
             candidate
             for candidate in self._uploads.values()
@@ -172,19 +168,12 @@ class ReceiveBudget:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
-        """Set the upload's share of the budget to ``size`` bytes.
-
-        ``_sizes`` has separate totals for small and large messages, and is indexed by ``is_large``.
-        """
+        """Set the upload's share of the budget to ``size`` bytes."""
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
     def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
-        """Return whether the budget allows one more read of this upload.
-
-        Large uploads must leave a reserve free, which the other uploads can always use. The oldest upload may always
-        continue, so that at least one finishes.
-        """
+        """Return whether the budget allows one more read of this upload."""
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
             fits = size + next_bytes <= self._limit - self._reserved
