@@ -1,6 +1,13 @@
 """Forecasts whether retention will outgrow a node's disk, from the observed task rates and sizes.
 
 A false warning would make ``tq doctor`` fail on a healthy cluster, so every estimate here errs on the low side.
+
+- The rates come from up to a day of history, which is lost if all nodes restart together. Their median ignores a load
+  that runs for less than half of the day.
+- The stored tasks are assumed to be typical in size.
+- A key-value entry, such as a Celery result, counts for at most 30 days.
+- Scheduled and waiting tasks, and data such as schedules and the audit log, count at their current size.
+- The store only has to fit, without the margin of the manual's volume formula.
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ _OUTBOX_HOOKS: Final = ("tq.contrib.django.outbox.wake_relays", "tq.contrib.outb
 
 
 def is_committing(thread_id: int) -> bool:
-    """Return whether an interrupt could abort the hooks of a Django or SQLAlchemy commit in that thread."""
+    """Return whether an interrupt could abort the hooks of a Django or SQLAlchemy commit in that thread.
+
+    ``Stopped`` waits for such a commit, and the thread may run briefly after it.
+    """
     return any(map(is_commit, frames_from(thread_frame(thread_id))))
 
 

@@ -1,7 +1,8 @@
 """Verifies this node's rows about once a day, so that corruption is found while other nodes still have intact copies.
 
 Each step reads a part of the latest commit on a background thread, and releases that commit again. One long transaction
-would keep the store from reusing pages. The store records a finding, and the node keeps running.
+would keep the store from reusing pages. The store records a finding, and the node keeps running. The scan begins
+again after a restart.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The result is derived from the stored state, so it survives a failover even if the next run is a day away. The scan is
 paced, so that its cost does not depend on the number of schedules.
+
+A schedule appears in ``tq_schedule_blocked_seconds`` once a due run could not start. The overview and ``tq doctor``
+report it once two could not, or sooner if the blocking run is old. That report is a note, so the exit code stays the
+same.
 """
 
 from __future__ import annotations

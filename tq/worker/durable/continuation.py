@@ -9,6 +9,9 @@ The call raises an exception, which normally unwinds the task function. Branches
 
 The next run's arguments are fixed by the call, so they would lack a signal that another branch receives while the
 function is still cleaning up. Such a signal is held back, and normally stays in the mailbox.
+
+The worker warns if the end of the run cancels a step. It also warns if an asyncio task that outlives the function, or a
+branch that has received a signal, ends in a wait for anything but a signal.
 """
 
 from __future__ import annotations

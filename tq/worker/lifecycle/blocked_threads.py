@@ -8,6 +8,8 @@ after ``HELD_MS_MAX``:
 - Another thread is using the log handler whose lock is awaited, for example to send mail.
 - A handler waits for a queue or semaphore after a new thread has appeared, which is probably its own producer or pool.
 
+In threads that a task starts, only waits for a lock in ``with``, in a queue or in ``logging`` are detected.
+
 Python's locks have no owner, so a blocked thread may still be healthy. ``restart_policy.py`` decides what follows.
 """
 

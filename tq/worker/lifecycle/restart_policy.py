@@ -16,7 +16,7 @@ from tq.worker.attempts.attempt import RunningAttempt
 PAUSE_MS_MIN: Final = 1_000
 PAUSE_MS_MAX: Final = 25_000
 UNFIT_ROUNDS_MAX: Final = 3
-STUCK_MS: Final = 30_000
+STUCK_MS: Final = 30_000  # A process retires if a handler is stuck and no slot has become free for this long.
 SUSPICION_MS: Final = 5_000
 SUSPICIOUS_FAILURES: Final = 2  # Of waits that end earlier with their own timeout, as a connection pool's do.
 BLOCKED_MS_MAX: Final = 60_000  # For a wait that another thread might still end.
@@ -79,6 +79,8 @@ class Retirement:
         The claimed tasks can wait too, and start another *round* when the earlier ones have finished. The rounds are
         limited, because steady traffic would otherwise suspend the memory limit. The restart's drain then returns the
         tasks that stay blocked.
+
+        Waits on handles and in ``as_completed`` count, but ``Client.wait`` and loops that poll a task's status do not.
         """
         fences = {attempt.fence for attempt in healthy}
         waiting = {attempt.fence for attempt in healthy if attempt.context.task_waits}

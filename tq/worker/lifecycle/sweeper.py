@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-MARK_VARIABLE: Final = "TQ_WORKER_PID"
+MARK_VARIABLE: Final = "TQ_WORKER_PID"  # Identifies the subprocesses of a worker that does not lead its process group.
 POLL_S: Final = 0.05
 TERMINATE_POLLS: Final = 20
 KILL_POLLS: Final = 20
