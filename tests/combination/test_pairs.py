@@ -2,6 +2,9 @@
 
 Starting and ending a run costs more than most operations, so several operations share a program. To check each pair on
 its own and with faults at each point, run ``python -m tests.combination --pairs``.
+
+This test crashes at every write, but injects each other fault at only one point. The child process runs on a real
+broker, and everything else in virtual time.
 """
 
 from __future__ import annotations

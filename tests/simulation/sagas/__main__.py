@@ -1,4 +1,8 @@
-"""Check the guarantee of ``wait_for_cleanup`` with consecutive seeds, until one fails or the time is up."""
+"""Check the guarantee of ``wait_for_cleanup`` with consecutive seeds, until one fails or the time is up.
+
+The sagas meet cancellations, deadlines, timeouts, exhausted retries, bugs that match ``pause_on``, killed workers and
+leader changes. The workload avoids the guarantee's documented exceptions, and has no network partitions.
+"""
 
 import argparse
 import random

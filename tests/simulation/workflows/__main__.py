@@ -1,4 +1,9 @@
-"""Play random workflows with consecutive seeds, and summarize the violations by kind, with minimal cases."""
+"""Play random workflows with consecutive seeds, and summarize the violations by kind, with minimal cases.
+
+The workflows are nested chains and groups with failure policies, error handlers, keys and shared parts. A client
+submits them, or a task returns or awaits them. They then meet cancellations, failures, retries, crashes and queue
+limits. The test has no leader changes, deadlines or restricted API keys.
+"""
 
 import argparse
 import logging

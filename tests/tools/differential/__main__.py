@@ -1,6 +1,9 @@
 """Runs the same seeded programs on the previous release and on the current code, and groups the differences by kind.
 
 There is no oracle. Decide from each kind's examples whether it is a correction or a regression.
+
+The programs cancel, retry, resubmit and signal small workflows. Runs are cached in ``build/differential``, and ``make
+differential SEED=7 RUNS=1`` shows one program.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ tests.
 ``--quick`` checks the selection of ``make test`` instead. A mutation then counts as a survivor only if the quick tests
 of its package miss it and a test in ``costly_tests.txt`` catches it. ``make test-costs`` returns that test to the quick
 suite.
+
+A missing test, an import error or a crash of pytest aborts the run instead of counting as a catch.
 """
 
 from __future__ import annotations

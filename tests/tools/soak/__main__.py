@@ -3,6 +3,10 @@
 Retention is short and limits are small, so that tables and caches fill in the first half hour. In the second half of
 the run, nothing may grow. A shorter run can therefore report a cache that is still filling. No check depends on
 latency, so the machine may be busy.
+
+The test runs brokers, workers, a Celery worker, the web UI and a client, and deploys a worker every minute. It does not
+cover TLS, failovers, backups, gRPC or Django. The charts and a few small caches take longer than the run to fill, so
+``growth.py`` lets memory rise slightly.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ the brokers in the same order, with the leader first, so they all reconnect to t
 worker`` processes. One of those is killed together with the leader, and it must lose its lease.
 
 The brokers share half of this machine's CPUs, and the workers share the rest, so the times are upper bounds.
+
+A run takes about 90 seconds and needs two idle cores. ``--workers 600`` suits a busy machine.
 """
 
 from __future__ import annotations

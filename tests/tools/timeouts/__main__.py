@@ -2,6 +2,8 @@
 
 An ordinary task runs after each task that times out, and uses the same kind of shared object. It has a single attempt,
 and must complete. No subprocess of an interrupted child process may be left running.
+
+The tasks use locks, queues, logging, subprocesses and a database pool. CI runs a short form.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Changes the cluster's members with the documented commands, and injects faults while the commands run.
 
 Each procedure ends with the original number of nodes, all of them voters.
+
+A seven-node cluster does not grow and shrink. With ``--upgrade-from``, the only procedure is the rebuild until all
+brokers are upgraded. Runs with ``--hosts`` or ``--fixed-members``, and the short runs in the test suite, make no
+membership changes.
 """
 
 from __future__ import annotations

@@ -8,6 +8,12 @@
     end:   All current members stop, and their states must be identical. Intact nodes must never have disagreed.
 
 Rounds limit the checker's memory use in long runs, and report a violation early.
+
+Retention purges child tasks, compensations and hooks after ``PARTS_KEEP_SECONDS`` unless another task needs them. The
+other tasks stay, because the checker needs their final states.
+
+The summary's task and request counts exclude the order and document workloads. A membership change counts once for each
+node. If no leader is found, a fault that is aimed at the leader hits a random node, and still counts as a leader fault.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Checks many random durable programs, and prints exact counts. Exits with 1 if a program breaks a guarantee."""
+"""Checks many random durable programs, and prints exact counts. Exits with 1 if a program breaks a guarantee.
+
+The programs run on trio, asyncio and threads under both decorators. Each is crashed at up to three random writes, and
+mutated code may be deployed between its runs. Raft, the network and the worker's event loop take no part.
+
+``--first-seed 640 --programs 1 --trace`` shows one program's events. Use ``--first-seed`` and ``--end-seed`` to resume
+a run or to divide it among processes.
+"""
 
 from __future__ import annotations
 
