@@ -184,6 +184,7 @@ class SimRuntime(SimCluster):
 
     @property
     def true_wall_ms(self) -> int:
+        """The simulation's wall time, from which the nodes' own clocks may differ."""
         return self.start_wall_ms + self.now_ms
 
     @property

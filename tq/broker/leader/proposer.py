@@ -199,6 +199,7 @@ class Proposer:
 
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
         """Encode a batch as one log entry. Return its commands and callbacks after merging, and its bytes."""
+        # Adjacent small submissions are cheaper to apply as one command.
         merged = merge_submissions([(command, done) for command, _operations, _size, done in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))

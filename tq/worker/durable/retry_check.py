@@ -50,7 +50,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
     """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay."""
 
     async def run(sequencer: Sequencer) -> None:
-        enter_function()
+        enter_function()  # The replay must not inherit the caller's current step.
         CHECK.set(sequencer)
         try:
             with step_log.checking_end():
@@ -75,6 +75,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
 
 
 def _begin_retry(step_log: StepLog) -> None:
+    """Raise ``Stopped`` if the task was paused, suspended or cancelled during the check."""
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
     step_log.begin_replay()
