@@ -10,6 +10,7 @@ from tq.app.effects import Effects, client_call
 from tq.app.handle import outcome_error
 from tq.app.interfaces import AppInterface
 from tq.app.map.results_file import ResultsFile, Row
+from tq.client.clock import SteadyClock
 from tq.client.models import TaskInfo
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, RemoteError, TqError, WaitTimeout
@@ -45,7 +46,8 @@ class Backlog:
     def wait(self, seconds: float, ids: list[str] | None = None) -> Effects[None]:
         """Wait until about half of the tasks have finished."""
         ids = ids or self.select("pending") or self.select("running") or [*self.states]
-        if self._app.has_client_override:  # A test broker then skips time, and reports a wait that cannot end.
+        if self._app.has_client_override and not isinstance(self._app.client._clock, SteadyClock):
+            # Without a timeout, a test broker skips time, and reports a wait that cannot end.
             yield client_call(self._app, Client.wait, ids[len(ids) // 2])
         else:
             with suppress(WaitTimeout, NotFound, BrokerUnavailable):  # The next request reports an outage.

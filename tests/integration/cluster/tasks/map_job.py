@@ -13,6 +13,7 @@ from tq import App, JsonCodec, Retry, current
 
 TEXTS = [f"secret-{number:02}" for number in range(60)]
 FREE, SLOTS = 10, 2
+IS_HELD = os.path.exists("hold")
 
 
 class Encrypted:
@@ -57,17 +58,25 @@ def flaky(text: str) -> str:
     return pay(text)
 
 
-async def amap(is_held):
+async def amap():
     async with app.embedded("queue", concurrency=SLOTS, drain=0):
         # At Ctrl-C, `gather` raises as soon as its other branch has ended.
-        other = asyncio.Event().wait() if is_held else asyncio.to_thread(int)
+        other = asyncio.Event().wait() if IS_HELD else asyncio.to_thread(int)
         return (await asyncio.gather(coroutine.amap(TEXTS, store="results/a.db"), other))[0]
+
+
+async def gather():
+    idle = coroutine.options(delay=3_600).amap(TEXTS[:1] if IS_HELD else [], store=None)
+    return (await asyncio.gather(coroutine.amap(TEXTS, store="results/a.db"), idle))[0]
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
     if sys.argv[1] == "amap":
-        results = asyncio.run(amap(os.path.exists("hold")))
+        results = asyncio.run(amap())
+    elif sys.argv[1] == "gather":
+        with app.embedded("queue", concurrency=SLOTS, drain=0):
+            results = asyncio.run(gather())
     else:
         with nullcontext() if os.environ["TQ_BROKERS"] else app.embedded("queue", concurrency=SLOTS):
             results = globals()[sys.argv[1]].map(TEXTS, store="results/a.db")

@@ -68,7 +68,8 @@ def job(sandbox):
 
 
 @pytest.mark.parametrize(
-    "task", ["thread", "amap", *(pytest.param(name, marks=pytest.mark.release) for name in ("coroutine", "process"))]
+    "task",
+    ["thread", "amap", *(pytest.param(name, marks=pytest.mark.release) for name in ("coroutine", "gather", "process"))],
 )
 def test_ctrl_c_repeats_nothing_even_without_the_queue(job, task):
     job.interrupt(task)

@@ -204,6 +204,12 @@ def test_default_that_cannot_be_compared_is_reported(default, is_reported, caplo
     assert caplog.text.count("`settings`") == is_reported
 
 
+def test_failures_stop_a_map_that_has_read_all_inputs(broker):
+    with pytest.raises(TaskFailed):
+        limited.map([f"bad {number}" for number in range(31)], store=None)
+    assert 20 <= len(paid) < 31
+
+
 def test_task_cannot_map(broker):
     assert nested.submit().result() is None
 
