@@ -152,7 +152,7 @@ class Scenario:
         self.schedules.watch(broker)
 
     def _record_scheduled_task(self, id: bytes) -> None:
-        """Record a scheduled task as a submission. The checker would otherwise report that nobody submitted it."""
+        """Record a scheduled task as a submission. The checker would otherwise find no client that submitted it."""
         row = submission_row(TASK._replace(id=id), "", is_order_exempt=True)
         self.workload.recorder.call(SCHEDULE_ACTOR, "submit", tasks=[row])
         self.workload.ids.append(id)
