@@ -266,7 +266,7 @@ def _without_unwritten_fields(values: Values, log_call: _LogCall, logger: loggin
     }
 
 
-def _may_redact(owner: logging.Logger | logging.Handler) -> bool:
+def _may_redact(owner: logging.Filterer) -> bool:
     has_own_format = isinstance(owner, logging.Handler) and (
         type(owner.formatter) not in (type(None), logging.Formatter) or type(owner).format is not logging.Handler.format
     )
