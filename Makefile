@@ -137,7 +137,7 @@ sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUN
 		$(addprefix --kind ,$(KIND))
 
 combinations: $(INSTALLED)  ## run durable operations under random combinations of circumstances [MINUTES=10] [SEED=number]
-	$(BIN)/python -m tests.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.simulation.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 differential: $(INSTALLED)  ## run random workflows on the previous release and on this code, and group the differences [RUNS=5000] [SEED=first]
 	$(BIN)/python -m tests.tools.differential $(if $(RUNS),--runs $(RUNS)) $(if $(SEED),--seed $(SEED))

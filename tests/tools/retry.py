@@ -23,7 +23,7 @@ REAL_PROCESS_TESTS = (
     "tests/integration/upgrade/",
     "tests/system/deploy/",
     "tests/system/hosts/",
-    "tests/combination/test_entry_points.py",
+    "tests/simulation/combination/test_entry_points.py",
     "tests/integration/language_models/test_large_document.py",
     "tests/integration/language_models/test_recipes.py::test_pydantic_ai_agent_in_a_blocking_task",
 )

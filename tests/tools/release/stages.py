@@ -13,7 +13,7 @@ from tests.tools.mutants.suites import read_caught
 from tests.tools.release.pythons import supported_pythons
 
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
-SIMULATION_TESTS = ("tests/combination/", "tests/simulation/")
+SIMULATION_TESTS = ("tests/simulation/",)
 SYSTEM_TESTS = ("tests/system/",)
 HOST_TESTS = ("tests/integration/cluster/embedded/hosts/",)
 WORKER_TESTS = (

@@ -23,7 +23,7 @@ UNIT = (
 )
 INTEGRATION = (
     "tests/repo/test_examples.py",
-    "tests/combination",
+    "tests/**/combination",
     "tests/integration/conformance/test_clients.py",
     "tests/integration/typing",
     "tests/integration/celery_guide",

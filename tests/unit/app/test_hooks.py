@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.combination.codecs import KeyServiceError, WithNonce
+from tests.simulation.combination.codecs import KeyServiceError, WithNonce
 from tests.unit.cli.fake import FakeClient, run
 from tq import App, Client, Fatal, Finished, HookInfo, InvalidState, Retry, Workflow, resource, sleep
 from tq.errors import ConfigError

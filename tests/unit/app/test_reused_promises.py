@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.combination.codecs import WithNonce
-from tests.combination.triggers import Triggers
+from tests.simulation.combination.codecs import WithNonce
+from tests.simulation.combination.triggers import Triggers
 from tq import App, group
 from tq.testing import memory_broker
 

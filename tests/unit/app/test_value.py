@@ -274,7 +274,7 @@ def test_durable_task_reads_only_inside_steps(shop):
 
 
 def test_values_use_the_task_codec_and_replay_although_it_is_randomized(shop):
-    from tests.combination.codecs import WithNonce
+    from tests.simulation.combination.codecs import WithNonce
 
     codec = WithNonce(None)
     codec.encrypts = True
@@ -293,7 +293,7 @@ def test_values_use_the_task_codec_and_replay_although_it_is_randomized(shop):
 
 
 def test_value_of_another_app_is_rejected_only_if_that_app_could_not_read_it(shop):
-    from tests.combination.codecs import Reversed
+    from tests.simulation.combination.codecs import Reversed
 
     readable, unreadable = tq.App().value("note", str), tq.App(codec=Reversed(None)).value("note", str)
 

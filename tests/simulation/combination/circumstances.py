@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tests.combination import codecs, concurrency, interventions
-from tests.combination.concurrency import LATE_S, SOON_S
-from tests.combination.program import NeedsOperator
-from tests.combination.setup import Release, Setup
+from tests.simulation.combination import codecs, concurrency, interventions
+from tests.simulation.combination.concurrency import LATE_S, SOON_S
+from tests.simulation.combination.program import NeedsOperator
+from tests.simulation.combination.setup import Release, Setup
 from tq import Fatal
 
 ORIGINAL, REPRICED, EMPTY = Release(), Release(amount="9.99"), Release(has_operations=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from tests.combination.triggers import Triggers
+from tests.simulation.combination.triggers import Triggers
 from tq import JsonCodec
 
 

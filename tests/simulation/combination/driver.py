@@ -10,10 +10,10 @@ from itertools import chain, repeat
 from pathlib import Path
 from uuid import UUID
 
-from tests.combination.library import MAY_STAY
-from tests.combination.program import MAIN, NeedsOperator, build_program
-from tests.combination.setup import Release, Setup
-from tests.combination.triggers import Triggers
+from tests.simulation.combination.library import MAY_STAY
+from tests.simulation.combination.program import MAIN, NeedsOperator, build_program
+from tests.simulation.combination.setup import Release, Setup
+from tests.simulation.combination.triggers import Triggers
 from tq import CronSpec, DivergenceInfo, InvalidRequest, InvalidState, TaskInfo
 from tq.contrib.outbox import Relay, create_tables
 from tq.contrib.outbox.admin import read_status

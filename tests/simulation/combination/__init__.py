@@ -9,5 +9,5 @@ Three tables define the test, so that a new feature needs one row:
 A ``Case`` is a choice of rows. ``program.py`` builds its durable task, ``driver.py`` runs that task on one of the
 brokers in ``stages.py``, and ``oracle.py`` checks the ``Journal`` of the run.
 
-Run random triples of rows with ``python -m tests.combination --minutes 10``.
+Run random triples of rows with ``python -m tests.simulation.combination --minutes 10``.
 """

@@ -8,12 +8,12 @@ from contextlib import closing
 from decimal import Decimal
 from typing import TYPE_CHECKING
 
-from tests.combination.library import LONG_WAIT_S
+from tests.simulation.combination.library import LONG_WAIT_S
 from tq import current, sleep
 from tq.contrib.outbox import outbox
 
 if TYPE_CHECKING:
-    from tests.combination.program import Program
+    from tests.simulation.combination.program import Program
 
 RELAY_WAIT_S = 60  # The driver runs the relay several times in this period.
 

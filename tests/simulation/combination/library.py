@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import anyio
 
-from tests.combination.journal import Journal
-from tests.combination.setup import Release, Setup
+from tests.simulation.combination.journal import Journal
+from tests.simulation.combination.setup import Release, Setup
 from tq import App, Fatal, Finished, Retry, Snooze, Workflow, current, step
 from tq.testing.simulation import START
 

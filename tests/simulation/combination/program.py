@@ -6,13 +6,13 @@ import logging
 from functools import lru_cache, partial
 from pathlib import Path
 
-from tests.combination.codecs import OfSecondApp
-from tests.combination.journal import Journal
-from tests.combination.library import as_step, build_library
-from tests.combination.operations import OPERATIONS
-from tests.combination.setup import Release, Setup
-from tests.combination.slot import Slot
-from tests.combination.triggers import Triggers
+from tests.simulation.combination.codecs import OfSecondApp
+from tests.simulation.combination.journal import Journal
+from tests.simulation.combination.library import as_step, build_library
+from tests.simulation.combination.operations import OPERATIONS
+from tests.simulation.combination.setup import Release, Setup
+from tests.simulation.combination.slot import Slot
+from tests.simulation.combination.triggers import Triggers
 from tests.unit.app.durable.virtual_time import run_without_loop
 from tq import App, Finished, Retry, TqError, current, sleep
 

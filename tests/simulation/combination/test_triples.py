@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.combination.case import Case
+from tests.simulation.combination.case import Case
 
 TRIPLES = [
     "submit:child outbox deploy:new-defaults",

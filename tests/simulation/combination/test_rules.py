@@ -7,11 +7,11 @@ import re
 
 import pytest
 
-from tests.combination.circumstances import CIRCUMSTANCES
-from tests.combination.operations import OPERATIONS
-from tests.combination.rules import RULES
-from tests.combination.stages import ROOT
 from tests.repo.files import anchors
+from tests.simulation.combination.circumstances import CIRCUMSTANCES
+from tests.simulation.combination.operations import OPERATIONS
+from tests.simulation.combination.rules import RULES
+from tests.simulation.combination.stages import ROOT
 
 
 @pytest.mark.parametrize("source", sorted({rule.source for rule in RULES}))

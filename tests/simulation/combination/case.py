@@ -8,16 +8,16 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tests.combination import oracle
-from tests.combination.circumstances import CIRCUMSTANCES, compose
-from tests.combination.driver import Driver, Stuck
-from tests.combination.journal import Journal
-from tests.combination.operations import OPERATIONS
-from tests.combination.oracle import Trace
-from tests.combination.program import name_slots
-from tests.combination.rules import Excluded, Pauses, Shared, find_allowances
-from tests.combination.stages import Stages
-from tests.combination.triggers import Selection, Triggers, each_point
+from tests.simulation.combination import oracle
+from tests.simulation.combination.circumstances import CIRCUMSTANCES, compose
+from tests.simulation.combination.driver import Driver, Stuck
+from tests.simulation.combination.journal import Journal
+from tests.simulation.combination.operations import OPERATIONS
+from tests.simulation.combination.oracle import Trace
+from tests.simulation.combination.program import name_slots
+from tests.simulation.combination.rules import Excluded, Pauses, Shared, find_allowances
+from tests.simulation.combination.stages import Stages
+from tests.simulation.combination.triggers import Selection, Triggers, each_point
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Failure(NamedTuple):
 
     @property
     def command(self) -> str:
-        return f"python -m tests.combination {self.case}" + (self.triggers and f"  # {self.triggers}")
+        return f"python -m tests.simulation.combination {self.case}" + (self.triggers and f"  # {self.triggers}")
 
     def __str__(self) -> str:
         return f"{self.symptom}\n    {self.command}"

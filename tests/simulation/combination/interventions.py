@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from tests.combination.program import MAIN
-from tests.combination.setup import Release
+from tests.simulation.combination.program import MAIN
+from tests.simulation.combination.setup import Release
 
 FORTY_DAYS_S = 40 * 86_400  # Longer than every default retention period.
 

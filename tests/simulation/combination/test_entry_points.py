@@ -10,10 +10,10 @@ import grpc
 import pytest
 from google.protobuf import descriptor_pb2, message_factory
 
-from tests.combination import declared_app
-from tests.combination.declared_app import ENTRY_POINTS, FORMS, declared_options
 from tests.integration.cluster.conftest import shared_sandbox
 from tests.integration.cluster.processes import ROOT, eventually, find_free_ports, tq
+from tests.simulation.combination import declared_app
+from tests.simulation.combination.declared_app import ENTRY_POINTS, FORMS, declared_options
 from tests.unit.contrib import django_site
 from tq import App, Client
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.combination.versions import CHANGES, build
+from tests.simulation.combination.versions import CHANGES, build
 from tq.testing import memory_broker
 
 DEPLOYS = {

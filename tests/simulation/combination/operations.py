@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from uuid import NAMESPACE_OID, uuid5
 
 import tq
-from tests.combination.library import MAY_STAY, Declined
-from tests.combination.slot import Slot
+from tests.simulation.combination.library import MAY_STAY, Declined
+from tests.simulation.combination.slot import Slot
 from tq import Debounce, TaskFailed, Unique, WaitTimeout, current, first, group, patched, sleep
 
 Operation = Callable[[Slot], Awaitable[None]]

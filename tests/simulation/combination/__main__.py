@@ -18,11 +18,11 @@ from itertools import chain, combinations, product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.combination.case import Case, Checker, Failure
-from tests.combination.circumstances import CIRCUMSTANCES
-from tests.combination.operations import OPERATIONS
-from tests.combination.stages import Stages
-from tests.combination.triggers import Selection, each_point
+from tests.simulation.combination.case import Case, Checker, Failure
+from tests.simulation.combination.circumstances import CIRCUMSTANCES
+from tests.simulation.combination.operations import OPERATIONS
+from tests.simulation.combination.stages import Stages
+from tests.simulation.combination.triggers import Selection, each_point
 
 PROGRESS_S = 30
 POINTS_PER_TRIPLE = 2  # Two kinds of fault can have hundreds of combined points. Naming the rows checks them all.
@@ -30,7 +30,7 @@ CASE_S_MAX = 600  # In real time, for code that blocks or spins without letting 
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.combination", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.combination", description=__doc__)
     parser.add_argument("rows", nargs="*", help="check the case with these rows; a glob stands for each matching row")
     parser.add_argument(
         "--pairs", action="store_true", help="check every operation under the given circumstances, or all"

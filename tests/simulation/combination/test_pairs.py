@@ -1,7 +1,7 @@
 """Every operation under every circumstance. CI runs a fifth of the pairs, which depends on the commit.
 
 Starting and ending a run costs more than most operations, so several operations share a program. To check each pair on
-its own and with faults at each point, run ``python -m tests.combination --pairs``.
+its own and with faults at each point, run ``python -m tests.simulation.combination --pairs``.
 
 This test crashes at every write, but injects each other fault at only one point. The child process runs on a real
 broker, and everything else in virtual time.
@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.combination.case import Case
-from tests.combination.circumstances import CIRCUMSTANCES, compose
-from tests.combination.operations import OPERATIONS
-from tests.combination.triggers import EVERY_POINT
+from tests.simulation.combination.case import Case
+from tests.simulation.combination.circumstances import CIRCUMSTANCES, compose
+from tests.simulation.combination.operations import OPERATIONS
+from tests.simulation.combination.triggers import EVERY_POINT
 from tests.support.rotation import rotating_shares
 
 SHARES = 5

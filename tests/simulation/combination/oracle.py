@@ -6,10 +6,18 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.combination.journal import Journal
-from tests.combination.library import LONG_WAIT_S
-from tests.combination.rules import Differs, Pauses, Rejected, Repeats, RepeatsWithNewKey, StopsEarly, find_allowances
-from tests.combination.setup import Setup
+from tests.simulation.combination.journal import Journal
+from tests.simulation.combination.library import LONG_WAIT_S
+from tests.simulation.combination.rules import (
+    Differs,
+    Pauses,
+    Rejected,
+    Repeats,
+    RepeatsWithNewKey,
+    StopsEarly,
+    find_allowances,
+)
+from tests.simulation.combination.setup import Setup
 
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.combination.case import Checker
-from tests.combination.stages import Stages
+from tests.simulation.combination.case import Checker
+from tests.simulation.combination.stages import Stages
 
 
 @pytest.fixture(scope="module")

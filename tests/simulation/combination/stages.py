@@ -7,10 +7,10 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.combination.library import CHILD_QUEUE
-from tests.combination.program import MAIN, Program
-from tests.combination.setup import Setup
-from tests.combination.triggers import Triggers
+from tests.simulation.combination.library import CHILD_QUEUE
+from tests.simulation.combination.program import MAIN, Program
+from tests.simulation.combination.setup import Setup
+from tests.simulation.combination.triggers import Triggers
 from tests.support.embedded_host import create_worker
 from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
@@ -20,7 +20,7 @@ from tq.protocol.messages import Remember
 from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 LEASE_S = 8
 SLOTS = 20
 
@@ -107,7 +107,9 @@ class RealStage:
         broker = sandbox.broker()
         broker.start_ready()
         environ = {"COMBINATION_CIRCUMSTANCES": " ".join(circumstances), "COMBINATION_DIRECTORY": str(directory)}
-        self._worker = create_worker(sandbox, host, broker.address, "tests.combination.worker_app", environ=environ)
+        self._worker = create_worker(
+            sandbox, host, broker.address, "tests.simulation.combination.worker_app", environ=environ
+        )
         self._worker.start()
         self.client = cleanup.enter_context(Client(broker.address))
         self.injector = CrashInjector(0)
