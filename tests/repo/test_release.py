@@ -17,11 +17,16 @@ NOTES = "# 0.2.0 - 2026-12-22\n"
 
 
 def test_dirty_tree_or_undated_version_is_rejected() -> None:
-    assert refusal("0.2.0", NOTES, "") is None
-    assert "tq/app.py" in (refusal("0.2.0", NOTES, " M tq/app.py\n") or "")
-    assert "does not name 0.3.0 " in (refusal("0.3.0", "# 0.3.0 - unreleased\n", "") or "")
+    assert refusal("0.2.0", NOTES, "", ["0.2.0"]) is None
+    assert "tq/app.py" in (refusal("0.2.0", NOTES, " M tq/app.py\n", ["0.2.0"]) or "")
+    assert "does not name 0.3.0 " in (refusal("0.3.0", "# 0.3.0 - unreleased\n", "", ["0.3.0"]) or "")
     for version in ("0.4.0", "0.2", "0.2.0.1"):
-        assert f"does not name {version} " in (refusal(version, NOTES, "") or "")
+        assert f"does not name {version} " in (refusal(version, NOTES, "", [version]) or "")
+
+
+def test_figures_of_an_older_version_are_rejected() -> None:
+    for measured in (["0.1.0"], ["0.1.0", "0.2.0"]):
+        assert "0.1.0" in (refusal("0.2.0", NOTES, "", measured) or "")
 
 
 def test_release_pages_match_the_version_and_formats() -> None:

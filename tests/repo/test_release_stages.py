@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from tests.support.programs import program
+from tests.tools.performance.readme import SECTIONS
 from tests.tools.release.__main__ import main
 from tests.tools.release.packages import SUMS
 from tests.tools.release.pythons import ROOT
@@ -16,6 +17,7 @@ FILES = {
     "pyproject.toml": '[project]\nversion = "1.0"\n',
     "README.md": "",
     "docs/releases/1.0.md": "# 1.0 - 2026-12-22\n",
+    "docs/reference/performance.md": "".join(f"<!-- {name}: begin tq 1.0 <!-- {name}: end" for name in SECTIONS),
     "docs/guide.md": "",
     "tq/app.py": "",
     "tests/support.py": "",

@@ -67,5 +67,14 @@ def test_readme_has_the_figures_of_the_performance_page() -> None:
     assert table in readme.README.read_text("utf-8"), "run `python -m tests.tools.performance.readme`"
 
 
+def test_readme_names_the_versions_of_only_its_own_figures() -> None:
+    versions = dict.fromkeys(("summary", "steady", "peers", "clusters on loopback"), "0.10.0")
+    versions |= {"peers with steps": "0.9.0", "map": "0.8.0"}
+    page = "".join(
+        f"<!-- {name}: begin -->\ntq {version}\n<!-- {name}: end -->\n" for name, version in versions.items()
+    )
+    assert readme.list_measured_versions(page) == ["0.9.0", "0.10.0"]
+
+
 def test_round_that_fell_behind_stays_in_the_range() -> None:
     assert format_spread([inf, 120, 300]) == "300 (120–∞)"

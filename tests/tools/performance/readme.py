@@ -14,6 +14,7 @@ from tq.bench import report
 README = ROOT / "README.md"
 MARKERS = "<!-- performance: begin (written by make bench-docs and make bench-peers) -->", "<!-- performance: end -->"
 RATIO = re.compile(r"([\d.]+) \(([\d.]+)–([\d.]+)\)")
+VERSION = re.compile(r"\btq (\d+(?:\.\d+)+)")
 
 
 class Comparison(NamedTuple):
@@ -33,6 +34,7 @@ COMPARISONS = (
     Comparison("Submission rate, one caller", QUEUES, "Submissions"),
     Comparison("Start speed (1 ÷ latency)", QUEUES, "Start latency, random arrivals", is_lower_better=True),
 )
+SECTIONS = {"summary", "steady", *(section for comparison in COMPARISONS for section in comparison.sections)}
 
 
 def update() -> None:
@@ -49,6 +51,17 @@ def format_table(page: str) -> Iterator[str]:
     yield format_row(["Batches of 100 without TLS (tasks/s)", *medians])
     for comparison in COMPARISONS:
         yield format_row([comparison.label, *(compare(page, comparison, name) for name in CLUSTERS)])
+    yield ""
+    yield f"These figures were measured with tq {' and '.join(list_measured_versions(page))}."
+
+
+def list_measured_versions(page: str) -> list[str]:
+    """Return the versions of tq behind the README's figures, oldest first."""
+    versions = set()
+    for section in SECTIONS:
+        (version,) = VERSION.findall(read_section(page, section))
+        versions.add(version)
+    return sorted(versions, key=lambda version: [*map(int, version.split("."))])
 
 
 def compare(page: str, comparison: Comparison, cluster: str) -> str:
@@ -72,12 +85,15 @@ def compare(page: str, comparison: Comparison, cluster: str) -> str:
 
 def read_cells(page: str, section: str) -> dict[tuple[str, str], str]:
     """Return the cells of a generated section's tables, by the row's first cell and the column's heading."""
-    text = page[page.index(f"<!-- {section}: begin") : page.index(f"<!-- {section}: end")]
     cells = {}
-    for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
+    for table in re.findall(r"(?:^\|.*\n)+", read_section(page, section), re.MULTILINE):
         heading, _rule, *rows = ([cell.strip() for cell in line[1:-1].split("|")] for line in table.splitlines())
         cells |= {(row[0], column): cell for row in rows for column, cell in zip(heading[1:], row[1:], strict=True)}
     return cells
+
+
+def read_section(page: str, section: str) -> str:
+    return page[page.index(f"<!-- {section}: begin") : page.index(f"<!-- {section}: end")]
 
 
 if __name__ == "__main__":

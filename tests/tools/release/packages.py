@@ -16,6 +16,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+from tests.tools.performance.readme import list_measured_versions
 from tests.tools.release.pythons import ROOT, find_python, run
 from tq.bench.processes import find_free_ports
 from tq.revision import revision
@@ -61,10 +62,11 @@ def build_and_try_out(python: Path, directory: Path) -> list[Path]:
 
 
 def require_releasable(root: Path) -> None:
-    """Exit unless the working tree is clean and the version's release page has a date."""
+    """Exit unless the working tree is clean, the release page has a date, and the README's figures are current."""
     version = read_version(root)
     notes = (root / "docs" / "releases" / f"{version}.md").read_text("utf-8")
-    if reason := refusal(version, notes, run("git", "status", "--porcelain", cwd=root)):
+    measured = list_measured_versions((root / "docs" / "reference" / "performance.md").read_text("utf-8"))
+    if reason := refusal(version, notes, run("git", "status", "--porcelain", cwd=root), measured):
         sys.exit(f"no release: {reason}")
 
 
@@ -72,12 +74,20 @@ def read_version(root: Path) -> str:
     return tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]["version"]
 
 
-def refusal(version: str, notes: str, changed: str) -> str | None:
-    """Return the reason why the release must be rejected, or None. ``changed`` is the output of ``git status``."""
+def refusal(version: str, notes: str, changed: str, measured: list[str]) -> str | None:
+    """Return the reason why the release must be rejected, or None.
+
+    ``changed`` is the output of ``git status``, and ``measured`` lists the versions behind the README's figures.
+    """
     if changed:
         return f"the tree is changed; commit first:\n{changed.rstrip()}"
     if not re.search(rf"^# {re.escape(version)} - \d{{4}}-\d\d-\d\d$", notes, re.MULTILINE):
         return f'docs/releases/{version}.md does not name {version} with its day: "# {version} - YYYY-MM-DD"'
+    if outdated := [other for other in measured if other != version]:
+        return (
+            f"the README has figures of tq {' and '.join(outdated)}, not of {version}. Measure them again with "
+            "`make bench-docs` and `make bench-peers`"
+        )
     return None
 
 
