@@ -61,16 +61,19 @@ def test_quick_suite_names_existing_tests(location):
     assert not function or f"def {function}(" in (ROOT / path).read_text()
 
 
-def test_costly_functions_are_found_but_tables_of_cheap_cases_are_not():
+@pytest.mark.parametrize("slowdown", [0.1, 1, 10])
+def test_costly_functions_are_found_but_tables_of_cheap_cases_are_not(slowdown):
     table = {f"a.py::test_table[{number}]": 0.004 for number in range(1_000)}
     sweep = {f"a.py::test_sweep[{number}]": 0.05 for number in range(10)}
     single = {"a.py::test_cheap": 0.05, "a.py::test_costly": 1}
-    assert find_costly(table | sweep | single) == ["a.py::test_costly", "a.py::test_sweep"]
+    seconds = {test: cost * slowdown for test, cost in (table | sweep | single).items()}
+    assert find_costly(seconds) == ["a.py::test_costly", "a.py::test_sweep"]
 
 
 def test_costly_test_that_catches_a_mutation_stays_quick():
     catchers = read_caught().values()
-    assert find_costly(dict.fromkeys(catchers, 10)) == []
+    table = {f"a.py::test_table[{number}]": 0.004 for number in range(1_000)}
+    assert find_costly(table | dict.fromkeys(catchers, 10)) == []
     assert set(map(function_id, catchers)).isdisjoint(COSTLY_TESTS_FILE.read_text().splitlines())
 
 

@@ -37,7 +37,9 @@ CORE_TESTS = (
 SMOKE_TESTS = (
     "tests/integration/cluster/manual/test_readme.py",
     "tests/integration/cluster/replication/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed",
-    "tests/integration/cluster/tasks/test_app.py",
+    "tests/integration/cluster/tasks/test_app.py::test_step_tries_survive_a_crash_and_restarts_are_marked",
+    "tests/integration/cluster/tasks/test_app.py::test_tasks_run_in_each_executor",
+    "tests/integration/cluster/tasks/test_app.py::test_typed_arguments_and_results_round_trip",
     "tests/repo/test_layers.py",
     "tests/simulation/statemachine/test_scripts.py",
 )

@@ -1,11 +1,13 @@
 """Measures the CPU time of the core's unit tests, and rewrites the list of those that ``make test`` leaves out.
 
 Run it with ``make test-costs``. CPU time, unlike wall time, hardly depends on what else the machine is running.
+The allowances are multiples of the median test's cost, so that the list hardly depends on the processor either.
 """
 
 from __future__ import annotations
 
 import os
+import statistics
 import sys
 import time
 from collections import Counter
@@ -16,18 +18,19 @@ import pytest
 from tests.support.suites import CORE_TESTS, COSTLY_TESTS_FILE, function_id
 from tests.tools.mutants.suites import read_caught
 
-FUNCTION_S = 0.1
-CASE_S = 0.005
-"""A test function may take ``FUNCTION_S``, and ``CASE_S`` more for each case, so that tables of cheap cases stay."""
+FUNCTION_ALLOWANCE = 15
+CASE_ALLOWANCE = 2
+"""Each case adds this to its test function's allowance, so that tables of cheap cases stay."""
 
 
 def find_costly(seconds: Mapping[str, float]) -> list[str]:
     """Return the test functions that exceed their allowance, except those that are known to catch a mutation."""
+    median_s = statistics.median(seconds.values())
     excess: Counter[str] = Counter()
     for test, cost in seconds.items():
-        excess[function_id(test)] += cost - CASE_S
+        excess[function_id(test)] += cost / median_s - CASE_ALLOWANCE
     needed = set(map(function_id, read_caught().values()))
-    return sorted(function for function, cost in excess.items() if cost > FUNCTION_S and function not in needed)
+    return sorted({function for function, cost in excess.items() if cost > FUNCTION_ALLOWANCE} - needed)
 
 
 class Meter:
