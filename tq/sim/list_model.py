@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from tq.model.enums import FINAL_STATES, STATE_GROUPS, EventKind, State
 
@@ -23,6 +23,15 @@ STATE_AFTER_EVENT: dict[int, State | None] = {
 """The task state after each event. Other events change nothing, or are followed by one of these in the same entry."""
 
 
+class PageRequest(NamedTuple):
+    """A request for one page of a task listing."""
+
+    fields: dict[str, Any]  # The filter.
+    limit: int
+    after: bytes | None  # The last task ID of the previous page, or None for the first page.
+    oldest_first: bool
+
+
 class ListModel:
     """The state history of every task, used to validate list responses."""
 
@@ -36,23 +45,12 @@ class ListModel:
             self._queue_and_type[id] = (queue, type_)
             self._states.setdefault(id, []).append((index, STATE_AFTER_EVENT[kind]))
 
-    def check(
-        self,
-        index: int,
-        fields: dict[str, Any],
-        limit: int,
-        after: bytes | None,
-        ids: list[bytes],
-        *,
-        oldest_first: bool,
-        is_all: bool,
-    ) -> None:
+    def check(self, index: int, request: PageRequest, ids: list[bytes], *, is_all: bool) -> None:
         """Assert that ``ids`` is the correct page of a task listing, given the task states at log entry ``index``.
 
-        ``fields`` is the listing's filter and ``limit`` is its page size. ``after`` is the last task ID of the previous
-        page, or None for the first page. ``is_all`` is true if the response had no cursor, which means that this is the
-        last page.
+        ``is_all`` is true if the response had no cursor, which means that this is the last page.
         """
+        fields, limit, after, oldest_first = request
         states = _parse_states(fields.get("state"))
         expected = [id for id in sorted(self._states) if self._matches(id, index, states, fields)]
         query = f"the listing for {fields} at index {index}"

@@ -77,10 +77,8 @@ class Scenario:
     def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> None:
         """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
 
-        The seed also selects the features to exercise. One seed in five changes the cluster's membership, one in three
-        ends with retention, and one in two runs durable tasks that receive signals. The others use named limits.
-        Even seeds use stored values, and odd seeds use batches and completion hooks, unless ``is_old_format`` says that
-        the cluster would reject their workers.
+        The seed also selects the features to exercise. One seed in five changes the cluster's membership, and one in
+        three ends with retention.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -102,48 +100,58 @@ class Scenario:
         self.schedules = ScheduleChecker(SCHEDULE_ACTOR, PERIOD_MS, self._record_scheduled_task)
         self.cluster.on_broker = self._watch
         self.listener = EventListener(self.workload, "l1")
-        self.actors: list[Actor] = [
-            *[Submitter(self.workload, f"c{number}") for number in range(3)],
-            *[Worker(self.workload, f"w{number}", 1 + 3 * number) for number in range(3)],
-            self.listener,
-            QueueOperator(self.workload, "o1"),
-        ]
-        # Even seeds also use API keys, dependencies, groups and a schedule.
-        if seed % 2 == 0:
-            self.workload.uses_advanced_features = True
-            self.actors += [
-                ScheduleAdmin(self.workload, SCHEDULE_ACTOR),
-                PromiseCompleter(self.workload, "a1"),
-                KeyAdmin(self.workload, "k1"),
-                RestrictedClient(self.workload, REVOKED_CLIENT),
-                RestrictedClient(self.workload, READ_ONLY_CLIENT),
-                Rerunner(self.workload, "r1"),
-                ValueReader(self.workload, "v1"),
-                ValueWriter(self.workload, "v2"),
-            ]
-        elif not is_old_format:
-            self.actors += [
-                ItemSubmitter(self.workload, "i1", may_purge=seed % 3 != 1),  # See the housekeeper below.
-                *[BatchWorker(self.workload, f"b{number}") for number in range(2)],
-            ]
-        if seed % 4 in (1, 2):
-            self.actors += [
-                *[SignalSender(self.workload, f"s{number}") for number in range(2)],
-                *[AccountWorker(self.workload, f"d{number}") for number in range(2)],
-                AccountOperator(self.workload, "o2"),
-            ]
-        else:
-            self.actors += [
-                LimitedSubmitter(self.workload, "m1"),
-                *[LimitedWorker(self.workload, f"n{number}") for number in range(2)],
-            ]
-        if seed % 3 == 2:  # Its purges leave tombstones that would outlast the retention phase of other seeds.
-            self.actors.append(Housekeeper(self.workload, "h1"))
+        self.actors = self._create_actors()
         self.membership_changer = (
             MembershipChanger(self.workload, "g1", self.cluster) if seed % 5 == 3 and size > 1 else None
         )
         if self.membership_changer is not None:
             self.actors.append(self.membership_changer)
+
+    def _create_actors(self) -> list[Actor]:
+        """Create the simulated clients and workers for the features that the seed selects.
+
+        One seed in two runs durable tasks that receive signals, and the others use named limits. Even seeds use stored
+        values. Odd seeds use batches and completion hooks, unless the cluster's old format would reject their workers.
+        """
+        seed, workload = self.seed, self.workload
+        actors: list[Actor] = [
+            *[Submitter(workload, f"c{number}") for number in range(3)],
+            *[Worker(workload, f"w{number}", 1 + 3 * number) for number in range(3)],
+            self.listener,
+            QueueOperator(workload, "o1"),
+        ]
+        # Even seeds also use API keys, dependencies, groups and a schedule.
+        if seed % 2 == 0:
+            workload.uses_advanced_features = True
+            actors += [
+                ScheduleAdmin(workload, SCHEDULE_ACTOR),
+                PromiseCompleter(workload, "a1"),
+                KeyAdmin(workload, "k1"),
+                RestrictedClient(workload, REVOKED_CLIENT),
+                RestrictedClient(workload, READ_ONLY_CLIENT),
+                Rerunner(workload, "r1"),
+                ValueReader(workload, "v1"),
+                ValueWriter(workload, "v2"),
+            ]
+        elif not workload.is_old_format:
+            actors += [
+                ItemSubmitter(workload, "i1", may_purge=seed % 3 != 1),  # See the housekeeper below.
+                *[BatchWorker(workload, f"b{number}") for number in range(2)],
+            ]
+        if seed % 4 in (1, 2):
+            actors += [
+                *[SignalSender(workload, f"s{number}") for number in range(2)],
+                *[AccountWorker(workload, f"d{number}") for number in range(2)],
+                AccountOperator(workload, "o2"),
+            ]
+        else:
+            actors += [
+                LimitedSubmitter(workload, "m1"),
+                *[LimitedWorker(workload, f"n{number}") for number in range(2)],
+            ]
+        if seed % 3 == 2:  # Its purges leave tombstones that would outlast the retention phase of other seeds.
+            actors.append(Housekeeper(workload, "h1"))
+        return actors
 
     def _watch(self, _host: Host, broker: Broker) -> None:
         self.workload.event_log.watch(broker)

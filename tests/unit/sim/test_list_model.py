@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tq.model.enums import EventKind
-from tq.sim.list_model import ListModel
+from tq.sim.list_model import ListModel, PageRequest
 
 A, B, C, D = (bytes(15) + bytes((n,)) for n in (1, 2, 3, 4))
 
@@ -60,7 +60,7 @@ def test_correct_pages_are_accepted(
     oldest_first: bool,
     is_all: bool,
 ) -> None:
-    model.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)
+    model.check(index, PageRequest(fields, limit, after, oldest_first), ids, is_all=is_all)
 
 
 @pytest.mark.parametrize(
@@ -89,4 +89,4 @@ def test_incorrect_pages_are_rejected(
     is_all: bool,
 ) -> None:
     with pytest.raises(AssertionError, match="the listing for"):
-        model.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)
+        model.check(index, PageRequest(fields, limit, after, oldest_first), ids, is_all=is_all)

@@ -48,7 +48,7 @@ class StepGenerator:
         self._latest_steps: dict[int, Step] = {}  # The latest step by fencing token. It is resent until acknowledged.
         self._recent_steps: list[Step] = []
 
-    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: StepLogPage | None) -> None:
+    def on_grant(self, id: bytes, fence: int, index: int, step_page: StepLogPage | None) -> None:
         """Load the steps that earlier attempts of task ``id`` stored, now that the worker has been leased the task.
 
         ``fence`` is the lease's fencing token, and ``index`` is the log index of the claim. ``step_page`` is None if
@@ -57,7 +57,7 @@ class StepGenerator:
         if step_page is None:
             self._begin_attempt(id, fence, 0)
         else:
-            self._fetch_steps(session, id, fence, index, [], step_page.rows, step_page.cursor)
+            self._fetch_steps(id, fence, index, [], step_page.rows, step_page.cursor)
 
     def _begin_attempt(self, id: bytes, fence: int, earlier_step_count: int) -> None:
         """Record a placeholder for the task's last stored step, so that the attempt's steps are numbered after it."""
@@ -65,9 +65,7 @@ class StepGenerator:
             id, fence, number=earlier_step_count - 1, is_progress=False, is_acknowledged=True
         )
 
-    def _fetch_steps(
-        self, session: bytes, id: bytes, fence: int, index: int, fetched: list[Any], rows: list[Any], cursor: Any
-    ) -> None:
+    def _fetch_steps(self, id: bytes, fence: int, index: int, fetched: list[Any], rows: list[Any], cursor: Any) -> None:
         """Add a page of a task's stored steps (``rows``) to those ``fetched`` so far, and request the next page.
 
         After the last page, record in the history which steps the attempt received, and let the attempt add its own.
@@ -87,7 +85,7 @@ class StepGenerator:
 
         def on_reply(reply: Any) -> None:
             if isinstance(reply, m.StepsReply) and reply.rows is not None:
-                self._fetch_steps(session, id, fence, index, fetched, reply.rows, reply.cursor)
+                self._fetch_steps(id, fence, index, fetched, reply.rows, reply.cursor)
 
         self._worker.request(on_reply, m.GetSteps, id, cursor, index)
 

@@ -8,6 +8,7 @@ from tq.errors import from_wire
 from tq.model.enums import NO_PARTS, State
 from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option, Retry, Spec, encode
 from tq.protocol import messages as m
+from tq.sim.list_model import PageRequest
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import (
     QUEUES,
@@ -303,8 +304,9 @@ class Submitter(Actor):
         """Request the next page of a random listing, and check it against the states that the log's events imply."""
         min_index = self.highest_index
         self._choose_listing()
-        listing, after, oldest_first = self._listing, self._last_listed_id, self._is_oldest_first
+        listing = self._listing
         task_filter, page_size, _cursor = listing
+        page = PageRequest(task_filter, page_size, self._last_listed_id, self._is_oldest_first)
         history_key = self.workload.recorder.call(self.name, "list", min_index=min_index)
 
         def on_reply(reply: Any) -> None:
@@ -316,18 +318,10 @@ class Submitter(Actor):
                 rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in tasks]
                 self.workload.recorder.answered(history_key, index=reply.index, rows=rows)
                 ids = [bytes(task["id"]) for task in reply.tasks]
-                self.workload.event_log.list_model.check(
-                    reply.index,
-                    task_filter,
-                    page_size,
-                    after,
-                    ids,
-                    oldest_first=oldest_first,
-                    is_all=reply.cursor is None,
-                )
+                self.workload.event_log.list_model.check(reply.index, page, ids, is_all=reply.cursor is None)
                 if listing is self._listing:
                     self._listing = (task_filter, page_size, reply.cursor)
-                    self._last_listed_id = ids[-1] if ids else after
+                    self._last_listed_id = ids[-1] if ids else page.after
 
         # False means that the read does not have to be linearizable.
         self.request(on_reply, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)

@@ -229,7 +229,7 @@ class Worker(Actor):
                 step_page = None if grant.step_log is None else StepLogPage.decode(grant.step_log)
                 received_state = (checkpoint and checkpoint.decode(), inputs is not None, step_page is not None)
                 rows.append([id.hex(), fence, grant.attempt, grant.crashes, *received_state])
-                self._steps.on_grant(session, id, fence, reply.index, step_page)
+                self._steps.on_grant(id, fence, reply.index, step_page)
                 if inputs is not None:
                     self._fetch_inputs(session, id, fence, [], inputs.rows, inputs.cursor)
                 held_attempt = self._held[fence] = self._plan_attempt(id, fence)
