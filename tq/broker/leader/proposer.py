@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -42,11 +42,14 @@ FORMAT_OFFSET: Final = 1
 WORKFLOWS_FORMAT: Final = SubmitGroups.SINCE
 HELD_BYTES_MAX: Final = 16 * limits.KIB  # More would noticeably delay the command whose entry they join.
 
-Proposal = tuple[Command, int, int, Done]
-"""A command, the maximum number of tasks that it changes, its approximate size in bytes, and its callback.
 
-The callback receives ``(result, index)``. The result is a TqError if the command was rejected or lost.
-"""
+class Proposal(NamedTuple):
+    """A queued command. ``Proposer.propose`` describes the fields."""
+
+    command: Command
+    operations: int
+    size: int
+    done: Done
 
 
 @attrs.frozen
@@ -100,7 +103,8 @@ class Proposer:
         Args:
             operations: The maximum number of tasks that the command changes.
             size: The command's approximate size in bytes.
-            done: Called once with the result and the entry's index.
+            done: Called once with the result and the entry's index. The result is a TqError if the command was rejected
+                or lost.
 
         Raises:
             Backpressure: The queue is full.
@@ -114,7 +118,7 @@ class Proposer:
         ):
             raise self.reject()
         self.accepted_count += 1
-        self._queue.append((command, operations, size, done))
+        self._queue.append(Proposal(command, operations, size, done))
         self._queued_bytes += size
         if len(self._queue) == self.held_count + 1 and self._queued_bytes <= HELD_BYTES_MAX and self.can_hold(command):
             self.held_count += 1
@@ -139,7 +143,7 @@ class Proposer:
         return self.accepted_count - len(self._queue)
 
     def held_commands(self) -> list[Command]:
-        return [command for command, _operations, _size, _done in islice(self._queue, self.held_count)]
+        return [proposal.command for proposal in islice(self._queue, self.held_count)]
 
     def release(self) -> None:
         """Let the held commands form an entry."""
@@ -181,8 +185,7 @@ class Proposer:
             # command that is too large is rejected, so that it cannot stop the node.
             half = len(batch) // 2
             if half == 0:
-                _command, _operations, _size, done = batch[0]
-                done(_entry_too_large_error(len(data)), 0)
+                batch[0].done(_entry_too_large_error(len(data)), 0)
                 if self._queue:
                     self._wake()
                 return True
@@ -200,7 +203,7 @@ class Proposer:
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
         """Encode a batch as one log entry. Return its commands and callbacks after merging, and its bytes."""
         # Adjacent small submissions are cheaper to apply as one command.
-        merged = merge_submissions([(command, done) for command, _operations, _size, done in batch])
+        merged = merge_submissions([(proposal.command, proposal.done) for proposal in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
@@ -223,14 +226,13 @@ class Proposer:
     def _reject_unsupported(self, batch: list[Proposal]) -> list[Proposal]:
         """Reject the commands whose format some voter cannot read, and return the others."""
         supported: list[Proposal] = []
-        for item in batch:
-            command, _operations, _size, done = item
-            rejection = self._format_gate.format_error(command.format)
+        for proposal in batch:
+            rejection = self._format_gate.format_error(proposal.command.format)
             if rejection is None:
-                supported.append(item)
+                supported.append(proposal)
             else:
                 # The log index is 0, because the command entered no entry.
-                done(rejection, 0)
+                proposal.done(rejection, 0)
         return supported
 
     def _take_batch(self) -> tuple[list[Proposal], int]:
@@ -239,21 +241,21 @@ class Proposer:
         operations_max = limits.ENTRY_OPERATIONS_MAX - self._pipeline.operations
         operations = entry_bytes = 0
         while self._queue:
-            _command, item_operations, item_bytes, _done = item = self._queue[0]
+            proposal = self._queue[0]
             if batch and (
-                operations + item_operations > operations_max or entry_bytes + item_bytes > limits.ENTRY_TARGET_BYTES
+                operations + proposal.operations > operations_max
+                or entry_bytes + proposal.size > limits.ENTRY_TARGET_BYTES
             ):
                 break
-            self._queue.popleft()
-            batch.append(item)
-            operations += item_operations
-            entry_bytes += item_bytes
+            batch.append(self._queue.popleft())
+            operations += proposal.operations
+            entry_bytes += proposal.size
         self._queued_bytes -= entry_bytes
         return batch, operations
 
-    def _requeue(self, items: list[Proposal]) -> None:
-        self._queue.extendleft(reversed(items))
-        self._queued_bytes += sum(size for _command, _operations, size, _done in items)
+    def _requeue(self, proposals: list[Proposal]) -> None:
+        self._queue.extendleft(reversed(proposals))
+        self._queued_bytes += sum(proposal.size for proposal in proposals)
 
     def on_applied(self, term: int, index: int, results: list[object]) -> None:
         """Deliver the results of an applied entry, and fail the entries in flight that other entries have replaced."""
@@ -279,8 +281,8 @@ class Proposer:
         queued = list(self._queue)
         self._queue.clear()
         self._queued_bytes = self.held_count = 0
-        for _command, _operations, _size, done in queued:
-            done(NotLeader("this node is no longer the leader", leader=leader), 0)
+        for proposal in queued:
+            proposal.done(NotLeader("this node is no longer the leader", leader=leader), 0)
 
     @property
     def is_idle(self) -> bool:
@@ -298,9 +300,9 @@ class Proposer:
             return False
         if not self._pipeline.entries:
             return True
-        _command, operations, size, _done = self._queue[0]
+        first = self._queue[0]
         # A single voter appends nothing during a sync, so its commands may as well wait for one larger entry.
-        return self._pipeline.has_room(operations, size) and not self._node.membership.is_only_voter
+        return self._pipeline.has_room(first.operations, first.size) and not self._node.membership.is_only_voter
 
     def statistics(self) -> ProposerStatistics:
         return ProposerStatistics(
