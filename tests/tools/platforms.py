@@ -19,7 +19,6 @@ UNIX_ONLY = [
     "tq/bench/*",
     "tq/broker/doctor.py",
     "tq/broker/embedded/*",
-    "tq/broker/process_signals.py",
     "tq/broker/run.py",
     "tq/broker/server/*",
     "tq/cli/provisioning/file_owner.py",

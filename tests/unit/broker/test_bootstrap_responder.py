@@ -14,7 +14,7 @@ from tests.unit.broker.rig import task
 from tests.unit.broker.server.listener import Client, free_port, open_listener
 from tq import config
 from tq.auth import api_keys
-from tq.broker.bootstrap_responder import BootstrapResponder
+from tq.broker.bootstrap_responder import BootstrapResponder, ClusterWait
 from tq.broker.server import listen
 from tq.errors import Backpressure, BrokerUnavailable
 from tq.protocol import messages as m
@@ -37,7 +37,8 @@ class Node:
             "n3": {"reachable": True, "reason": None, "refused": None},
         }
         self.clock = VirtualClock()
-        self.waiting = BootstrapResponder(CONFIG, self.clock, lambda: self.waits_for, lambda: self.peer_states)
+        wait = ClusterWait(lambda: self.waits_for, lambda: self.peer_states)
+        self.waiting = BootstrapResponder(CONFIG, self.clock, wait)
         self.port = free_port()
         self.streams: list[trio.SocketStream] = []
 
@@ -130,7 +131,9 @@ async def test_clients_are_disconnected_when_a_broker_takes_over():
 
 async def test_only_the_admin_file_key_is_accepted() -> None:
     node, key = Node(), api_keys.new(SeededRandom(1))
-    node.waiting = BootstrapResponder(CONFIG, node.clock, lambda: ["n2"], lambda: node.peer_states, lambda: (key,))
+    node.waiting = BootstrapResponder(
+        CONFIG, node.clock, ClusterWait(lambda: ["n2"], lambda: node.peer_states), lambda: (key,)
+    )
     async with node.running():
         client = await node.connect(hello=False)
         await client.call(m.Hello, 1, 1, "admin", [], ["key", key.text])
@@ -143,7 +146,7 @@ async def test_only_the_admin_file_key_is_accepted() -> None:
 async def test_exempt_local_client_is_asked_to_wait() -> None:
     node = Node()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
-    node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.peer_states)
+    node.waiting = BootstrapResponder(config, node.clock, ClusterWait(lambda: ["n2"], lambda: node.peer_states))
     async with node.running():
         with pytest.raises(BrokerUnavailable, match="waiting for n2"):
             await (await node.connect()).call(m.Queues)
@@ -152,9 +155,8 @@ async def test_exempt_local_client_is_asked_to_wait() -> None:
 async def test_new_node_explains_how_to_add_it_and_redirects_clients():
     node = Node()
     leader: str | None = "127.0.0.1:7001"
-    node.waiting = BootstrapResponder(
-        CONFIG, node.clock, list, lambda: node.peer_states, is_joining=lambda: True, leader_address=lambda: leader
-    )
+    wait = ClusterWait(list, lambda: node.peer_states, is_joining=lambda: True, leader_address=lambda: leader)
+    node.waiting = BootstrapResponder(CONFIG, node.clock, wait)
     async with node.running():
         client = await node.connect()
         with pytest.raises(BrokerUnavailable, match="`tq cluster add n1`"):

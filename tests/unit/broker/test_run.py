@@ -23,7 +23,7 @@ from tests.unit.broker.server.http_client import exchange, get
 from tests.unit.broker.server.listener import Client, free_port
 from tq import config, system
 from tq.auth import api_keys
-from tq.broker import process_signals, run
+from tq.broker import run
 from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
 from tq.broker.process import BrokerProcess
 from tq.broker.run import serve
@@ -121,7 +121,7 @@ async def test_sigterm_sends_goaway_and_responses(settings):
 
 async def test_sighup_stops_only_after_the_terminal_closed(settings, monkeypatch, request):
     terminal = [True]
-    monkeypatch.setattr(process_signals, "_has_terminal", lambda: terminal[0])
+    monkeypatch.setattr(run, "_has_terminal", lambda: terminal[0])
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup makes the process ignore it.
     request.addfinalizer(lambda: signal.signal(signal.SIGHUP, before))
     with trio.fail_after(30):
@@ -345,5 +345,6 @@ async def test_removed_node_reports_removal_instead_of_log_corruption(settings: 
         identity=SimpleNamespace(initial_members={}, is_joiner=False),
         peers=SimpleNamespace(was_removed=was_removed),
     )
+    process._open_storage = lambda stack: BrokerProcess._open_storage(process, stack)
     process._quarantine = lambda damage: BrokerProcess._quarantine(process, damage)
     assert await BrokerProcess.serve_as_member(process)
