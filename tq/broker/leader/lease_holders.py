@@ -7,19 +7,21 @@ and an undelivered lease expires.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
+from tq import limits
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import ITEM_BYTES
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import Router
 from tq.broker.leader.leases import LeaseTable
-from tq.broker.leader.recalls import RecallIndex
 from tq.errors import Backpressure, NotLeader
 from tq.model.enums import RELEASE
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.results import ApplyResult
+
+RECALL_GENERATION_MS: Final = 5 * limits.PREFETCH_WAIT_MS_MAX
 
 
 class LeaseHolders:
@@ -28,7 +30,7 @@ class LeaseHolders:
         self._propose = propose
         self._router = router
         self._connections: dict[bytes, Requester] = {}  # The connection of each session's latest claim.
-        self._recalls = RecallIndex()
+        self._recalls = _RecallIndex()
 
     def set_connection(self, session: bytes, requester: Requester) -> None:
         """Record the connection on which a session sends its claims."""
@@ -76,3 +78,27 @@ def release_command(session: bytes, held: Iterable[Sequence[Any]], outcome: int 
     """Build the command that releases a session's ``(id, fence)`` leases without counting an attempt or a crash."""
     # The last argument seeds the jitter of retry backoffs, which a release does not need.
     return commands.Report(session, [[id, fence, outcome, None] for id, fence in held], 0)
+
+
+class _RecallIndex:
+    """The sessions that have recently prefetched tasks, by the ID of the named limit or key.
+
+    There can be any number of keys, so the index keeps two generations and drops the older one periodically.
+    """
+
+    def __init__(self) -> None:
+        self._current: dict[bytes, set[bytes]] = {}
+        self._previous: dict[bytes, set[bytes]] = {}
+        self._started_ms = 0
+
+    def update(self, applied: ApplyResult) -> list[bytes]:
+        """Record what an entry has prefetched, and return the sessions whose tasks it recalls."""
+        if applied.time_ms - self._started_ms >= RECALL_GENERATION_MS:
+            self._previous, self._current, self._started_ms = self._current, {}, applied.time_ms
+        for session, ids in applied.prefetched_limits.items():
+            for id in ids:
+                self._current.setdefault(id, set()).add(session)
+        sessions: set[bytes] = set()
+        for id in applied.recalled_limits:
+            sessions.update(self._current.pop(id, ()), self._previous.pop(id, ()))
+        return sorted(sessions)
