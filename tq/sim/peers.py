@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from tq import limits
 from tq.errors import ProtocolError
 from tq.raft.membership.bootstrap import Identity
-from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerTable
+from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerCallbacks, PeerTable
 from tq.sim.network import Arrival, SegmentKind, SimConnection, SimNetwork
 from tq.system import Clock, Random
 
@@ -44,17 +44,15 @@ class SimPeers:
     ) -> None:
         self.name = identity.build_ident().node_id
         self.refusals: list[str] = []  # The reasons that peers gave for rejecting this node.
-        self.table = PeerTable(
+        callbacks = PeerCallbacks(
             get_ident=identity.build_ident,
-            peers=peer_ids,
-            secret=SECRET,
             validate_peer=identity.validate_peer,
             on_message=on_message,
             on_change=on_change,
             on_peer_exit=on_peer_exit,
-            stop=self._request_close,
-            clock=clock,
-            random=random,
+        )
+        self.table = PeerTable(
+            callbacks, peers=peer_ids, secret=SECRET, stop=self._request_close, clock=clock, random=random
         )
         # Reconnect when this node's identity changes, so that the peers receive the new one.
         identity.on_change = self.table.reconnect_outbound

@@ -41,6 +41,22 @@ OnPeerExit = Callable[[str], None]
 """A callback for a peer whose process has exited. All of its messages have already been delivered."""
 
 
+@attrs.frozen(kw_only=True)
+class PeerCallbacks:
+    """The node's side of its peer connections.
+
+    Attributes:
+        get_ident: returns this node's current identity. The table fills in ``to_id``.
+        validate_peer: decides whether an authenticated node may connect.
+    """
+
+    get_ident: Callable[[], Ident]
+    validate_peer: PeerValidator
+    on_message: OnMessage
+    on_change: OnChange
+    on_peer_exit: OnPeerExit
+
+
 def _do_nothing() -> None:
     """Serve as the default for a callback that is not set."""
 
@@ -87,9 +103,7 @@ class PeerTable:
     """The inbound and outbound connections of one node.
 
     Args:
-        get_ident: returns this node's current identity. The table fills in ``to_id``.
         peers: the ids of the other nodes.
-        validate_peer: decides whether an authenticated node may connect.
         stop: cancels a peer's current backoff, connection attempt or connection. The driver reconnects at ``due_ms``.
 
     Attributes:
@@ -100,14 +114,10 @@ class PeerTable:
 
     def __init__(
         self,
+        callbacks: PeerCallbacks,
         *,
-        get_ident: Callable[[], Ident],
         peers: Iterable[str],
         secret: bytes,
-        validate_peer: PeerValidator,
-        on_message: OnMessage,
-        on_change: OnChange,
-        on_peer_exit: OnPeerExit,
         stop: Callable[[str], None],
         clock: Clock,
         random: Random,
@@ -115,13 +125,9 @@ class PeerTable:
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.rejections = RejectedPeers(clock)
-        self._get_ident = get_ident
+        self._callbacks = callbacks
         self._inbound_rejection: Rejection | None = None
         self._secret = secret
-        self._validate_peer = validate_peer
-        self._on_message = on_message
-        self._on_change = on_change  # Called when a peer becomes reachable or unreachable.
-        self._on_peer_exit = on_peer_exit
         # Makes the networking code cancel its backoff, connection attempt or connection to a peer.
         self._interrupt_outbound = stop
         self._clock = clock
@@ -180,7 +186,7 @@ class PeerTable:
 
     def broadcast_tokens(self) -> None:
         """Send this node's current rollback tokens to all reachable peers."""
-        tokens = self._get_ident().rollback_tokens
+        tokens = self._callbacks.get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
             if connection is not None and tokens is not None:
                 connection.protocol.send_tokens(tokens)
@@ -262,7 +268,7 @@ class PeerTable:
 
         The caller must call ``on_outbound_closed`` when the connection ends.
         """
-        ident = attrs.evolve(self._get_ident(), to_id=peer)
+        ident = attrs.evolve(self._callbacks.get_ident(), to_id=peer)
         connection = ConnectionHandle(
             self._new_protocol(Side.INITIATOR, ident), lambda: self._interrupt_outbound(peer), peer
         )
@@ -293,7 +299,7 @@ class PeerTable:
         if reason:
             outbound.reason, outbound.has_failed = reason, True
         if was_usable:
-            self._on_change(peer, False)
+            self._callbacks.on_change(peer, False)
         self._notify_if_exited(peer)
         if outbound.is_leaving:
             del self._outbound[peer]
@@ -311,7 +317,7 @@ class PeerTable:
             oldest = next(silent, None) or next(iter(self._unidentified))
             del self._unidentified[oldest]
             oldest.close()
-        connection = ConnectionHandle(self._new_protocol(Side.ACCEPTOR, self._get_ident()), stop)
+        connection = ConnectionHandle(self._new_protocol(Side.ACCEPTOR, self._callbacks.get_ident()), stop)
         self._unidentified[connection] = None
         return connection
 
@@ -337,14 +343,14 @@ class PeerTable:
         for channel, message in protocol.receive(data):
             assert protocol.peer is not None
             if not protocol.is_closed:  # an earlier message may have closed it
-                self._on_message(protocol.peer, channel, message)
+                self._callbacks.on_message(protocol.peer, channel, message)
         if protocol.peer is not None and not protocol.is_closed and not connection.is_identified:
             connection.is_identified = True
             if connection.target is None:
                 self._register_inbound(protocol.peer.node_id, connection)
             else:
                 self._outbound[connection.target].backoff.on_established()
-                self._on_change(connection.target, True)
+                self._callbacks.on_change(connection.target, True)
             connection.on_identified()
 
     # ---- internals --------------------------------------------------------------------------------
@@ -357,7 +363,7 @@ class PeerTable:
         return self._inbound_rejection or self._validate_and_record(ident)
 
     def _validate_and_record(self, ident: Ident) -> Rejection | None:
-        rejection = self._validate_peer(ident)
+        rejection = self._callbacks.validate_peer(ident)
         if rejection is None:
             self.rejections.on_accepted(ident)
         else:
@@ -403,4 +409,4 @@ class PeerTable:
     def _notify_if_exited(self, peer: str) -> None:
         outbound = self._outbound.get(peer)
         if outbound is not None and outbound.is_refused and peer not in self._inbound:
-            self._on_peer_exit(peer)
+            self._callbacks.on_peer_exit(peer)

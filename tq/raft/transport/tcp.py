@@ -13,8 +13,8 @@ import trio
 from tq import limits
 from tq.errors import Backpressure, ProtocolError
 from tq.raft.transport.accept_loop import accept
-from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator
-from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerTable
+from tq.raft.transport.peer_connection import PeerConnection
+from tq.raft.transport.peer_table import ConnectionHandle, PeerCallbacks, PeerTable
 from tq.raft.transport.preauth_throttle import REJECT_PAUSE_S, AcceptLimiter, Metered, PreauthBudget, PreauthTicket
 from tq.raft.transport.stream import Address, PeerStream, connect, describe_error, open_stream
 from tq.system import Clock, Random
@@ -84,10 +84,10 @@ class Writer:
 class PeerTransport:
     """Maintains the connections to all peers, and accepts connections from them.
 
+    The connections are unencrypted unless ``use_tls`` is called.
+
     Args:
         peers: the address of each peer. If a later address from ``set_peers`` fails, this one is tried too.
-        server_tls, client_tls: the TLS contexts. Pass both or neither.
-        get_ident, validate_peer, on_message, on_change, on_peer_exit: see ``PeerTable``.
 
     Attributes:
         table: the connection state. Send messages through it.
@@ -95,29 +95,18 @@ class PeerTransport:
 
     def __init__(
         self,
+        callbacks: PeerCallbacks,
         *,
-        get_ident: Callable[[], Ident],
         peers: Mapping[str, Address],
         secret: bytes,
-        validate_peer: PeerValidator,
-        on_message: OnMessage,
-        on_change: OnChange,
-        on_peer_exit: OnPeerExit,
         on_read: OnRead = lambda: None,
         clock: Clock,
         random: Random,
-        server_tls: SSLContext | None = None,
-        client_tls: SSLContext | None = None,
     ) -> None:
-        assert (server_tls is None) == (client_tls is None)
         self.table = PeerTable(
-            get_ident=get_ident,
+            callbacks,
             peers=peers,
             secret=secret,
-            validate_peer=validate_peer,
-            on_message=on_message,
-            on_change=on_change,
-            on_peer_exit=on_peer_exit,
             stop=lambda peer: self._connect_scopes[peer].cancel(),
             clock=clock,
             random=random,
@@ -128,8 +117,8 @@ class PeerTransport:
         self._failed_attempts = dict.fromkeys(peers, 0)
         self._on_read = on_read
         self._clock = clock
-        self._server_tls = server_tls
-        self._client_tls = client_tls
+        self._server_tls: SSLContext | None = None
+        self._client_tls: SSLContext | None = None
         # Cancelling a peer's scope interrupts its current backoff, connection attempt or connection.
         self._connect_scopes = {peer: trio.CancelScope() for peer in peers}
         self._nursery: trio.Nursery | None = None

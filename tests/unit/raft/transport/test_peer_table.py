@@ -9,7 +9,7 @@ from tq.errors import ProtocolError
 from tq.raft.transport.frames import CHANNEL_RAFT
 from tq.raft.transport.handshake import MAGIC, NONCE_BYTES, VERSION
 from tq.raft.transport.peer_connection import Ident
-from tq.raft.transport.peer_table import UNLISTED_PEERS_MAX, ConnectionHandle, PeerTable
+from tq.raft.transport.peer_table import UNLISTED_PEERS_MAX, ConnectionHandle, PeerCallbacks, PeerTable
 from tq.raft.transport.reconnect import STALLED_ATTEMPT_MS
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
@@ -23,14 +23,17 @@ class Node:
     def __init__(self, name: str, clock: VirtualClock, *peers: str) -> None:
         self.notifications: list[object] = []
         self.stopped: list[object] = []
-        self.table = PeerTable(
+        callbacks = PeerCallbacks(
             get_ident=lambda: Ident(b"c" * 16, name, b"i" * 16, ""),
-            peers=peers,
-            secret=b"s" * 32,
             validate_peer=lambda _: None,
             on_message=lambda ident, channel, message: self.notifications.append((ident.node_id, channel, message)),
             on_change=lambda peer, is_reachable: self.notifications.append((peer, is_reachable)),
             on_peer_exit=lambda peer: self.notifications.append((peer, "gone")),
+        )
+        self.table = PeerTable(
+            callbacks,
+            peers=peers,
+            secret=b"s" * 32,
             stop=self.stopped.append,
             clock=clock,
             random=SeededRandom(int(name[1:])),

@@ -9,7 +9,7 @@ import attrs
 from tq.errors import ProtocolError
 from tq.raft.transport.handshake import Side
 from tq.raft.transport.peer_connection import Ident, PeerConnection, Rejection
-from tq.raft.transport.peer_table import PeerTable
+from tq.raft.transport.peer_table import PeerCallbacks, PeerTable
 from tq.raft.transport.rejected_peers import EXPIRY_MS, NODES_MAX
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
@@ -25,17 +25,15 @@ class Node:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.table = PeerTable(
+        callbacks = PeerCallbacks(
             get_ident=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""),
-            peers=["n2"],
-            secret=SECRET,
             validate_peer=lambda ident: None if ident == MEMBER else Rejection(ADVICE),
             on_message=lambda *_: None,
             on_change=lambda *_: None,
             on_peer_exit=lambda _: None,
-            stop=lambda _: None,
-            clock=self.clock,
-            random=SeededRandom(1),
+        )
+        self.table = PeerTable(
+            callbacks, peers=["n2"], secret=SECRET, stop=lambda _: None, clock=self.clock, random=SeededRandom(1)
         )
 
     def connect(self, ident: Ident) -> PeerConnection:

@@ -16,7 +16,7 @@ from tq.raft.transport import stream, tcp
 from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, MessageReader
 from tq.raft.transport.handshake import Handshake, Side
 from tq.raft.transport.peer_connection import Ident, PeerConnection, Rejection
-from tq.raft.transport.peer_table import PeerTable
+from tq.raft.transport.peer_table import PeerCallbacks, PeerTable
 from tq.raft.transport.reconnect import STALLED_ATTEMPT_MS
 from tq.raft.transport.tcp import PeerTransport
 from tq.sim.clock import VirtualClock
@@ -77,14 +77,17 @@ class Peer:
             self.gone.append(peer)
             self._move()
 
-        transport = PeerTransport(
+        callbacks = PeerCallbacks(
             get_ident=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
-            peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
-            secret=self.secret,
             validate_peer=self.validate_peer,
             on_message=message,
             on_change=change,
             on_peer_exit=gone,
+        )
+        transport = PeerTransport(
+            callbacks,
+            peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
+            secret=self.secret,
             clock=self.clock,
             random=RealRandom(),
         )
