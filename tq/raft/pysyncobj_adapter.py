@@ -118,7 +118,6 @@ class SyncObjAdapter:
         peers: list[str],
         journal: Journal,
         *,
-        applied_index: int,
         now_s: float,
         fallback_s: float,
         on_append: OnAppend | None = None,
@@ -131,7 +130,7 @@ class SyncObjAdapter:
         self._syncobj: Any = None
         # PySyncObj reads its clock a dozen times in each tick. This reads the attribute without running Python code.
         self._clock = partial(getattr, self, "_library_time_s")
-        self.recreate(peers, applied_index, now_s)
+        self.recreate(peers, journal.commit_index, now_s)
 
     def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
         """Replace the ``SyncObj`` instance with a new one that starts as a follower on the current log.

@@ -22,7 +22,7 @@ SYNCOBJ_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cf
 
 
 def core_on(journal, now_s: float = 0.0) -> SyncObjAdapter:
-    return SyncObjAdapter("n1", [], journal, applied_index=journal.commit_index, now_s=now_s, fallback_s=1.2)
+    return SyncObjAdapter("n1", [], journal, now_s=now_s, fallback_s=1.2)
 
 
 def test_library_version_is_pinned():
@@ -128,9 +128,7 @@ def test_muted_tick_appends_and_next_tick_sends():
         return True
 
     journal = open_test_journal(SimDisk())
-    core = SyncObjAdapter(
-        "n1", ["n2"], journal, applied_index=journal.commit_index, now_s=0.0, fallback_s=1.2, on_append=on_append
-    )
+    core = SyncObjAdapter("n1", ["n2"], journal, now_s=0.0, fallback_s=1.2, on_append=on_append)
     core.campaign(0.0)
     core.feed_vote("n2", 0.1)
     sent.clear()

@@ -16,7 +16,7 @@ from tq import limits
 from tq.errors import StorageFailed
 from tq.raft.log.damage_messages import REPAIR_ADVICE
 from tq.raft.log.inspection import InspectedLog, inspect_log
-from tq.raft.log.journal import FIRST_BASE_INDEX, Journal
+from tq.raft.log.journal import FIRST_BASE_INDEX, Journal, RecoveredLog
 from tq.raft.log.segments import DIRECTORY, TEMPORARY_SUFFIX, Segment, list_segments, new_segment, resync_segment
 from tq.raft.log.term_store import TermStore
 from tq.raft.log.voter_lists import MembershipHistory
@@ -74,10 +74,9 @@ def open_journal(
     term_runs = [(base.base_index, base.base_term), *(run for scan in log.scans.values() for run in scan.terms)]
     # Compacted entries are committed.
     commit_index = max(base.base_index, applied_index, *(scan.commit_index for scan in log.scans.values()))
-    journal = Journal(disk, random, terms, segments, term_runs, commit_index, segment_bytes, tail_bytes_max)
-    journal.membership = MembershipHistory(disk, log.stored_membership, log.membership_entries)
-    journal.repairs = repairs
-    return journal
+    membership = MembershipHistory(disk, log.stored_membership, log.membership_entries)
+    recovered = RecoveredLog(terms, segments, term_runs, commit_index, membership, repairs)
+    return Journal(disk, random, recovered, segment_bytes, tail_bytes_max)
 
 
 def create_restored_journal(disk: Disk, random: Random, index: int) -> None:
