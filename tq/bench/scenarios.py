@@ -296,6 +296,13 @@ def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
 
 def measure_throughput(scale: Scale) -> Iterator[Measurement]:
     """Measure end-to-end throughput with real workers (scenario S5), for several types of handler."""
+    yield from _measure_async_handler(scale)
+    yield from _measure_thread_handler(scale)
+    yield from _measure_app_task(scale)
+    yield from _measure_default_worker(scale)
+
+
+def _measure_async_handler(scale: Scale) -> Iterator[Measurement]:
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
         idle_anonymous_mb, idle_resident_mb = host_info.read_memory_mb(cluster.workers[0].pid)
@@ -331,11 +338,17 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         "lower",
         f"anonymous {idle_anonymous_mb:.0f} MB",
     )
+
+
+def _measure_thread_handler(scale: Scale) -> Iterator[Measurement]:
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
         run = run_end_to_end(cluster, scale, NOOP_THREAD)
     note = f"worker {run.worker_us:.0f} µs per task; submission p99 {run.submit.p99_ms:.1f} ms"
     yield Measurement("S5", "End-to-end throughput, thread handler", run.per_second, "tasks/s", None, "higher", note)
+
+
+def _measure_app_task(scale: Scale) -> Iterator[Measurement]:
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS, APP_TASKS)
         # This run submits the sample task `call` through `@app.task`, instead of raw payloads through a client.
@@ -354,6 +367,9 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         note,
         is_headline=True,
     )
+
+
+def _measure_default_worker(scale: Scale) -> Iterator[Measurement]:
     for kind, name in (("async", NOOP), ("thread", NOOP_THREAD)):
         with BenchCluster(scale.nodes) as cluster:
             cluster.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
