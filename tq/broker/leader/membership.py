@@ -79,7 +79,7 @@ class MembershipManager:
         # Adding a member that has lost its disk and reconnected with an empty data directory replaces its old one.
         replaced = [name for name in to_add if self._find_empty_directory(name) is not None]
         for name in replaced:
-            # Passing None instead of a data directory's ID only validates the replacement.
+            # Passing None instead of an incarnation only validates the replacement.
             self._node_replacement.replace(name, None, _ignore_result)
             self._repair.check_source(name)
         for name in to_add:

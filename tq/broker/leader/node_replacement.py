@@ -45,16 +45,16 @@ class NodeReplacement:
         self._reachable = reachable
         self._wake = wake
         self._log = log
-        # The requests that wait for a commit, as (node ID, ID of its data directory, log index, callback).
+        # The requests that wait for a commit, as (node ID, incarnation, log index, callback).
         self._waiting: list[tuple[str, bytes, int, AdmissionCallback]] = []
         self._removals: list[tuple[int, int, AdmissionCallback]] = []  # (term, log index, callback)
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback, *, is_repair: bool = False) -> None:
         """Let the member ``name`` rejoin the cluster with a new data directory, for example after it lost its disk.
 
-        ``incarnation`` is the new directory's ID. ``done`` is called when the log entry that admits the directory is
-        committed. If ``incarnation`` is None, this only validates that a replacement is possible, and calls ``done``
-        immediately. ``is_repair`` means that ``NodeRepair`` has validated the request, and the member may be running.
+        ``done`` is called when the log entry that admits the new incarnation is committed. If ``incarnation`` is None,
+        this only validates that a replacement is possible, and calls ``done`` immediately. ``is_repair`` means that
+        ``NodeRepair`` has validated the request, and the member may be running.
 
         Raises:
             NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.
@@ -82,10 +82,10 @@ class NodeReplacement:
         return any(waiting[:2] == (name, incarnation) for waiting in self._waiting)
 
     def wait_for_admission(self, name: str, incarnation: bytes, done: AdmissionCallback, index: int = 0) -> None:
-        """Call ``done`` once the log entry is committed that lets the node ``name`` take part with its data directory.
+        """Call ``done`` once the log entry is committed that admits this incarnation of the node ``name``.
 
-        ``incarnation`` is the ID of that directory. The entry at ``index``, which may cancel the node's removal, must
-        be committed too. Both may be committed already, so this also checks immediately.
+        The entry at ``index``, which may cancel the node's removal, must be committed too. Both may be committed
+        already, so this also checks immediately.
         """
         self._waiting.append((name, incarnation, index, done))
         # Run the Raft node's loop, which replicates the entry.

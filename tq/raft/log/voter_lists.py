@@ -44,6 +44,9 @@ PATH = f"{DIRECTORY}/members"
 _CHECKSUM_BYTES = 4
 _FILE_BYTES_MAX = 16 * limits.KIB
 
+Incarnation = bytes
+"""The random ID of a data directory. A node that loses its directory gets a new one (``membership/bootstrap.py``)."""
+
 
 class MemberState(enum.IntEnum):
     """A member's target state, which can differ from its current role. The numbers are stored."""
@@ -63,7 +66,7 @@ class MemberRecord:
         addresses: the member's peer and client addresses, or empty to use the configured ones.
     """
 
-    incarnation: bytes
+    incarnation: Incarnation
     index: int
     state: MemberState = MemberState.VOTER
     addresses: tuple[str, ...] = ()
@@ -171,15 +174,15 @@ def _parse_ids(ids: list[object]) -> tuple[str, ...]:
 def _parse_record(id: object, row: object, index: int) -> MemberRecord:
     """Parse one member record of the list in entry ``index``. Raises ValueError."""
     match row:
-        case [bytes(directory_id), (int() | None) as stored_index, *optional_fields] if (
-            isinstance(id, str) and id and len(directory_id) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
+        case [bytes(incarnation), (int() | None) as stored_index, *optional_fields] if (
+            isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
         ):
             admitted_index = index if stored_index is None else stored_index
             match optional_fields:
                 case []:
-                    return MemberRecord(directory_id, admitted_index)
+                    return MemberRecord(incarnation, admitted_index)
                 case [int(state), list(addresses)] if all(isinstance(address, str) for address in addresses):
-                    return MemberRecord(directory_id, admitted_index, MemberState(state), tuple(addresses))
+                    return MemberRecord(incarnation, admitted_index, MemberState(state), tuple(addresses))
     raise ValueError(f"the member record of {id!r} is malformed")
 
 

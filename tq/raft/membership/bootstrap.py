@@ -216,7 +216,7 @@ class Identity:
         self._other_clusters = OtherClusters(disk)
         # A member of an existing cluster that has connected since startup, and is not in ``cluster.peers``.
         self._unlisted_member: str | None = None
-        self._directory_ids: dict[str, bytes] = {}  # The data directory id of each node that has introduced itself.
+        self._incarnations: dict[str, bytes] = {}  # One for each node that has introduced itself.
         self._peer_cluster_ids: dict[str, bytes] = {}  # The cluster ids that peers computed before this node did.
         # For a peer that was restored from a backup, where its log starts.
         self._restored_log_starts: dict[str, int] = {}
@@ -236,14 +236,14 @@ class Identity:
         self.rollback_detector = (
             RollbackDetector(disk, random) if len({*self._configured_ids, *(record.members or ())}) > 1 else None
         )
-        self._directory_ids[node_id] = record.incarnation
+        self._incarnations[node_id] = record.incarnation
         self._confirmed_peers.add(node_id)
         self._advance_bootstrap()
         if len(self._configured_ids) == 1 and not self.is_formed:
             raise ConfigError(self.bootstrap_obstacle or damage_messages.describe_missing_peers(node_id))
 
     def _load_or_create(self, disk: Disk, random: Random, node_id: str, *, has_journal: bool) -> IdentityRecord:
-        """Read the identity file. In an empty data directory, create it with a new random directory id."""
+        """Read the identity file. In an empty data directory, create it with a new incarnation."""
         try:
             self._may_bootstrap |= disk.exists(NEW_CLUSTER_FILE)
             record = load_identity(disk)
@@ -344,7 +344,7 @@ class Identity:
     def awaited_peers(self) -> list[str]:
         """The configured nodes that this node is still waiting for before a new cluster can form.
 
-        First, every node must send its data directory id, from which this node computes the cluster id. Then every node
+        First, every node must send its incarnation, from which this node computes the cluster id. Then every node
         must report the same cluster id. A node that was restored from a backup computes the id last, so it first waits
         for the cluster ids of all other nodes.
         """
@@ -352,7 +352,7 @@ class Identity:
             return []
         if self._record.cluster_id is not None:
             return [id for id in self._configured_ids if id not in self._confirmed_peers]
-        responded_peers = self._peer_cluster_ids if self._record.is_restored else self._directory_ids
+        responded_peers = self._peer_cluster_ids if self._record.is_restored else self._incarnations
         return [id for id in self._configured_ids if id not in responded_peers and id != self._record.node_id]
 
     @property
@@ -375,16 +375,16 @@ class Identity:
             conflicting_ids = (
                 id
                 for id, peer_cluster_id in self._peer_cluster_ids.items()
-                if peer_cluster_id != compute_cluster_id(self._directory_ids) and not self.awaited_peers
+                if peer_cluster_id != compute_cluster_id(self._incarnations) and not self.awaited_peers
             )
             member = self._unlisted_member or next(conflicting_ids, None)
             return None if member is None else damage_messages.describe_blocked_restore(record.node_id, member)
         if known_member is not None:
             can_compare_ids = known_member.node_id not in self._configured_ids or not self.awaited_peers
             # A configured peer may have reported the id of the very cluster that is being formed. That can be ruled out
-            # only once all configured nodes have introduced themselves, because the id is computed from their data
-            # directory ids.
-            if can_compare_ids and known_member.cluster_id != compute_cluster_id(self._directory_ids):
+            # only once all configured nodes have introduced themselves, because the id is computed from their
+            # incarnations.
+            if can_compare_ids and known_member.cluster_id != compute_cluster_id(self._incarnations):
                 return damage_messages.describe_existing_cluster(
                     record.node_id, known_member.node_id, known_member.cluster_id
                 )
@@ -458,11 +458,11 @@ class Identity:
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        A member must have the right cluster id and data directory id (``incarnation``), and must not run on an older
-        copy of that directory.
+        A member must have the right cluster id and incarnation, and must not run on an older copy of its data
+        directory.
 
         While a new cluster is forming, this method also advances that process. It first collects each configured peer's
-        directory id, from which the cluster id is computed. It then records which peers report the same cluster id.
+        incarnation, from which the cluster id is computed. It then records which peers report the same cluster id.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
@@ -476,12 +476,12 @@ class Identity:
             return Rejection(f"{ident.node_id} sent no incarnation, so its data directory cannot be identified")
         if self._record.cluster_id is None:
             # The peer may have restarted with another data directory, so forget what it reported earlier.
-            for peer_facts in (self._directory_ids, self._peer_cluster_ids, self._restored_log_starts):
+            for peer_facts in (self._incarnations, self._peer_cluster_ids, self._restored_log_starts):
                 peer_facts.pop(ident.node_id, None)
             rejection = self._validate_restore(ident)
             if rejection is not None:
                 return rejection
-            self._directory_ids[ident.node_id] = ident.incarnation
+            self._incarnations[ident.node_id] = ident.incarnation
             if ident.cluster_id is not None:
                 self._peer_cluster_ids[ident.node_id] = ident.cluster_id
             self._advance_bootstrap()
@@ -649,9 +649,9 @@ class Identity:
     def _validate_member(self, ident: Ident) -> Rejection | None:
         """Return a rejection if a member has another cluster id or the wrong data directory, or else None.
 
-        ``incarnation`` is the random id of a data directory. It is checked against the Raft log's membership list once
-        the log is open, and before that against the identity file. ``admitted_index`` is the log position at which the
-        peer's directory was added or restored, and is 0 for an initial or empty directory.
+        The incarnation is checked against the Raft log's membership list once the log is open, and before that against
+        the identity file. ``admitted_index`` is the log position at which the peer's directory was added or restored,
+        and is 0 for an initial or empty directory.
         """
         record = self._record
         assert record.members is not None
@@ -692,10 +692,10 @@ class Identity:
         self._cancel_forming_if_cluster_exists()
         may_form = not self._is_bootstrap_delayed and self.bootstrap_obstacle is None
         if self._record.cluster_id is None and not self.awaited_peers and may_form:
-            cluster_id = compute_cluster_id(self._directory_ids)
+            cluster_id = compute_cluster_id(self._incarnations)
             # A peer with another cluster id computed it from different data directories.
             if all(peer_cluster_id == cluster_id for peer_cluster_id in self._peer_cluster_ids.values()):
-                new_record = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._directory_ids))
+                new_record = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._incarnations))
                 # At most one peer was restored from a backup. This node joins that peer's log instead of starting an
                 # empty one.
                 for index in self._restored_log_starts.values():
@@ -837,7 +837,7 @@ def finish_restoring(disk: Disk, index: int) -> None:
 
 
 def compute_cluster_id(members: dict[str, bytes]) -> bytes:
-    """Return the 16-byte cluster id: a hash of the names and data directory ids of the nodes that form the cluster."""
+    """Return the 16-byte cluster id: a hash of the names and incarnations of the nodes that form the cluster."""
     return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
 
 

@@ -39,7 +39,7 @@ from tq.model.enums import MembershipStatus, join_names
 from tq.raft.log import voter_lists
 from tq.raft.log.damage_messages import describe_replaced_directory
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import MemberRecord, MemberState
+from tq.raft.log.voter_lists import Incarnation, MemberRecord, MemberState
 from tq.raft.membership.reconciler import (
     MembershipChange,
     compute_statuses,
@@ -49,7 +49,7 @@ from tq.raft.membership.reconciler import (
 )
 
 MemberRecords = dict[str, MemberRecord]
-_PLACEHOLDER_DIRECTORY_ID = bytes(limits.ID_BYTES)  # A simulated addition needs no real data directory.
+_PLACEHOLDER_INCARNATION = bytes(limits.ID_BYTES)  # A simulated addition needs no real data directory.
 _NO_INDEX = 1 << 63  # higher than any log index
 
 
@@ -98,7 +98,7 @@ class Membership:
         self._node_id = node_id
         self._configured_voters = configured  # The voters until the log has a membership list.
         self._journal = journal
-        # The data directory ids of the nodes that formed the cluster. No log entry admitted them, so their index is 0.
+        # The incarnations of the nodes that formed the cluster. No log entry admitted them, so their index is 0.
         self._initial_records = {
             id: MemberRecord(incarnation, index=0) for id, incarnation in (initial_members or {}).items()
         }
@@ -179,17 +179,17 @@ class Membership:
         statuses = compute_statuses(self.voters, self.records) if self.voters else {}
         return statuses | ({self._node_id: MembershipStatus.REMOVED} if self.is_removed else {})
 
-    def is_counted(self, peer: str, incarnation: bytes | None, *, must_be_voter: bool = True) -> bool:
+    def is_counted(self, peer: str, incarnation: Incarnation | None, *, must_be_voter: bool = True) -> bool:
         """Return whether a vote or acknowledgement from ``peer`` may be counted.
 
-        The peer must be a voter. If ``must_be_voter`` is false, it may also be a non-voting member. ``incarnation``,
-        the id of its data directory, must match the id in the membership list, if the list has one.
+        The peer must be a voter. If ``must_be_voter`` is false, it may also be a non-voting member. ``incarnation``
+        must match the one in the membership list, if the list has one.
         """
         record = self.records.get(peer)
         is_eligible = peer in self.peers or (not must_be_voter and peer in self.non_voters)
         return is_eligible and (record is None or record.incarnation == incarnation)
 
-    def check_incarnation(self, peer: str, incarnation: bytes, index: int, committed_index: int) -> str | None:
+    def check_incarnation(self, peer: str, incarnation: Incarnation, index: int, committed_index: int) -> str | None:
         """Return why ``peer`` may not connect with the data directory whose id is ``incarnation``, or None if it may.
 
         ``index`` is the log entry that the peer claims admitted its directory. The peer is rejected only if the
@@ -249,7 +249,12 @@ class Membership:
             self.on_removed()
 
     def encode_voter_change(
-        self, voters: list[str], committed_index: int, *, has_queued_change: bool, incarnation: bytes | None = None
+        self,
+        voters: list[str],
+        committed_index: int,
+        *,
+        has_queued_change: bool,
+        incarnation: Incarnation | None = None,
     ) -> bytes:
         """Return the entry that sets ``voters``, which must differ from the current voters by exactly one node.
 
@@ -280,13 +285,12 @@ class Membership:
         return voter_lists.encode(new_voters, records, added)
 
     def encode_replacement(
-        self, name: str, incarnation: bytes, committed_index: int, *, has_queued_change: bool
+        self, name: str, incarnation: Incarnation, committed_index: int, *, has_queued_change: bool
     ) -> bytes:
         """Return the log entry that admits a new data directory for the member ``name``, whose old directory was lost.
 
-        ``incarnation`` is the id of the new directory. The entry also removes the member from the voters, because the
-        new directory has none of the old log. A later entry restores the vote. Raises InvalidRequest if the member
-        cannot be replaced.
+        The entry also removes the member from the voters, because the new directory has none of the old log. A later
+        entry restores the vote. Raises InvalidRequest if the member cannot be replaced.
         """
         if name not in self.records:
             raise InvalidRequest.of("node", name, f"it must be one of the members {', '.join(self.members)}")
@@ -307,7 +311,7 @@ class Membership:
     def encode_addition(
         self,
         name: str,
-        incarnation: bytes,
+        incarnation: Incarnation,
         addresses: tuple[str, ...],
         other_addresses: Mapping[str, tuple[str, ...]],
         committed_index: int,
@@ -316,8 +320,8 @@ class Membership:
     ) -> bytes:
         """Return the log entry that adds the node ``name`` as a non-voter.
 
-        ``incarnation`` is the ID of its data directory. ``other_addresses`` fills in the addresses of members that have
-        none in the log, so that the new member can connect to those members.
+        ``other_addresses`` fills in the addresses of members that have none in the log, so that the new member can
+        connect to those members.
         """
         records = self._with_added(self._copy_records(), name, incarnation, addresses)
         self._check_no_pending_change(committed_index, has_queued_change)
@@ -358,7 +362,7 @@ class Membership:
             if name in records:  # Adding an existing member only cancels its pending removal, if any.
                 records = self._with_removal_cancelled(records, name)
             else:
-                records = self._with_added(records, name, _PLACEHOLDER_DIRECTORY_ID)
+                records = self._with_added(records, name, _PLACEHOLDER_INCARNATION)
         removed = list(remove)
         for name in removed:
             records = self._with_leaving(records, name)
@@ -371,12 +375,11 @@ class Membership:
         return plan_voter_sets(self._node_id, self.voters, records, is_unavailable=is_unavailable)
 
     def _with_added(
-        self, records: MemberRecords, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()
+        self, records: MemberRecords, name: str, incarnation: Incarnation, addresses: tuple[str, ...] = ()
     ) -> MemberRecords:
         """Return the records with ``name`` added as a non-voter. Raises InvalidRequest.
 
-        ``incarnation`` is the ID of the node's data directory. The record's log index is 0 until the entry that adds
-        the node has one.
+        The record's log index is 0 until the entry that adds the node has one.
         """
         if name in self.members:
             raise InvalidRequest.of("node", name, "it is already a member of the cluster")

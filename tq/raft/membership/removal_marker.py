@@ -18,7 +18,7 @@ FILE_NAME: Final = "removed"
 
 
 def is_stored(disk: Disk, incarnation: bytes) -> bool:
-    """Return whether the marker file records that the data directory with the id ``incarnation`` was removed.
+    """Return whether the marker file records that this incarnation was removed.
 
     Raises StorageFailed.
     """
@@ -33,8 +33,7 @@ def is_stored(disk: Disk, incarnation: bytes) -> bool:
 def store(disk: Disk, incarnation: bytes, *, is_removed: bool) -> None:
     """Create or delete the marker file that shows that this node was removed from its cluster.
 
-    The file holds ``incarnation``, the id of the data directory that was removed. The change is durable. Raises
-    StorageFailed.
+    The change is durable. Raises StorageFailed.
     """
     if is_removed == is_stored(disk, incarnation):
         return

@@ -100,8 +100,7 @@ class RollbackDetector:
         peers. This method compares them with the last token that it recorded for the peer. The directory is an older
         copy if it has not reached that token's number, or has a different token at that number.
 
-        A peer with a new directory id (``incarnation``) is accepted without a comparison. The tokens of an accepted
-        peer are recorded.
+        A peer with a new incarnation is accepted without a comparison. The tokens of an accepted peer are recorded.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.incarnation != incarnation:
@@ -167,8 +166,7 @@ def load_tokens(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | No
             f"format {FORMAT}. Upgrade tq on this node"
         )
     _format, own_newest_number, own_tokens, peers = fields
-    # For each peer, ``incarnation`` is the ID of its data directory. ``rejected`` is the number and the value of the
-    # newest token from a rejected copy of that directory.
+    # ``rejected`` is the number and the value of the newest token from a rejected copy of the peer's data directory.
     return RollbackTokens(own_newest_number, tuple(own_tokens)), {
         node_id: PeerTokens(incarnation, RollbackTokens(newest_number, tuple(tokens)), *rejected)
         for node_id, (incarnation, (newest_number, tokens), *rejected) in peers.items()

@@ -64,14 +64,14 @@ class Ident:
         except ValueError as error:
             raise ProtocolError(f"a peer sent an IDENT frame that is not valid CBOR: {error}") from error
         match fields:
-            case [cluster_id, str(node_id), directory_id, str(to_id), *optional_index] if (
+            case [cluster_id, str(node_id), incarnation, str(to_id), *optional_index] if (
                 _is_id(cluster_id)
-                and _is_id(directory_id)
+                and _is_id(incarnation)
                 and _is_name(node_id)
                 and _is_name(to_id)
                 and _is_index(optional_index)
             ):
-                return Ident(cluster_id, node_id, directory_id, to_id, *optional_index)
+                return Ident(cluster_id, node_id, incarnation, to_id, *optional_index)
         raise ProtocolError(
             "a peer sent a malformed IDENT frame: expected [cluster_id, node_id, incarnation, to_id] and an optional "
             "index"
