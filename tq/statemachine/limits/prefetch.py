@@ -9,7 +9,7 @@ A prefetched task is charged when it is granted, but starts later. Each limit st
 - A quota allows no prefetching near the end of a period, so a task starts in the period for which it was charged.
 
 A limit allows prefetching only while most of it stays free (``NamedLimit.allows_prefetch``). If it closes nevertheless,
-or its value changes, the leader recalls the tasks that have not started (``broker/leader/recalls.py``). Only a session
+or its value changes, the leader recalls the tasks that have not started (``leader/lease_holders.py``). Only a session
 with ``Feature.RECALL`` therefore gets such tasks.
 """
 
