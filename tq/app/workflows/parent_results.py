@@ -3,9 +3,6 @@
 A group's results become a list, or whichever collection type is declared. A parameter declared as ``Iterable``
 (``AsyncIterable`` in an ``async def`` function) receives them page by page, so that only one page is in memory. Each
 loop over such an iterable starts from the beginning, as it would with a list.
-
-A *marked name* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results. The
-marker encodes how to treat failed members. An empty name means that the result is not passed as an argument.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from typing import Any
 
 from tq.app.serialization.codecs import Hints
 from tq.app.serialization.list_types import AsyncRestartableIterable, RestartableIterable, stream_type
-from tq.app.workflows.nodes import GROUP_MARKERS, SKIP_FAILED_MARKER
+from tq.app.workflows.nodes import ResultParameter
 from tq.app.workflows.result_conversion import MemberResult, ResultConverter, iter_member_results
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
@@ -28,7 +25,7 @@ from tq.worker.context import AttemptContext
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
     """Return the names of the parameters that receive other tasks' results."""
-    return frozenset([marked_name.lstrip(GROUP_MARKERS) for marked_name in inputs.parameters if marked_name])
+    return frozenset([ResultParameter.parse(encoded).name for encoded in inputs.parameters if encoded])
 
 
 class ParentResults:
@@ -46,10 +43,10 @@ class ParentResults:
         """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        marked_name = self._find_iterable_parameter(inputs)
-        if marked_name is not None:
+        parameter = self._find_iterable_parameter(inputs)
+        if parameter is not None:
             return self._bind_iterable(
-                marked_name, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), marked_name))
+                parameter, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), parameter))
             )
         fetch_all_inputs(context)
         return self.bind_all(inputs)
@@ -57,85 +54,71 @@ class ParentResults:
     async def abind(self, context: AttemptContext) -> dict[str, Any]:
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        marked_name = self._find_iterable_parameter(inputs)
-        if marked_name is not None:
+        parameter = self._find_iterable_parameter(inputs)
+        if parameter is not None:
             return self._bind_iterable(
-                marked_name, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, marked_name))
+                parameter, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, parameter))
             )
         await afetch_all_inputs(context)
         return self.bind_all(inputs)
 
-    def _bind_iterable(self, marked_name: str, iterable: Any) -> dict[str, Any]:
-        name = marked_name.lstrip(GROUP_MARKERS)
+    def _bind_iterable(self, parameter: ResultParameter, iterable: Any) -> dict[str, Any]:
+        name = parameter.name
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
-    async def _aiter_items(self, context: AttemptContext, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
+    async def _aiter_items(
+        self, context: AttemptContext, inputs: Inputs, parameter: ResultParameter
+    ) -> AsyncIterator[Any]:
         """Yield each member's converted result. A nested group's rows can span pages, so an assembler collects them."""
         assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
-            for member in assembler.add(_apply_failure_policy(marked_name, rows)):
-                yield self._convert_item(member, marked_name)
+            for member in assembler.add(_apply_failure_policy(parameter, rows)):
+                yield self._convert_item(member, parameter)
         for member in assembler.finish():
-            yield self._convert_item(member, marked_name)
+            yield self._convert_item(member, parameter)
 
-    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], marked_name: str) -> Iterator[Any]:
-        for member in iter_member_results(inputs, (_apply_failure_policy(marked_name, rows) for rows in pages)):
-            yield self._convert_item(member, marked_name)
+    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], parameter: ResultParameter) -> Iterator[Any]:
+        for member in iter_member_results(inputs, (_apply_failure_policy(parameter, rows) for rows in pages)):
+            yield self._convert_item(member, parameter)
 
-    def _convert_item(self, member: MemberResult, marked_name: str) -> Any:
+    def _convert_item(self, member: MemberResult, parameter: ResultParameter) -> Any:
         """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``."""
-        name = marked_name.lstrip(GROUP_MARKERS)
-        with _errors_for_argument(name):
+        with _errors_for_argument(parameter.name):
             # A *shape* describes a way to build the declared type from a list. Its first item type is `T`.
-            iterable_shape = self._converter.list_shapes(self._hints[name])[0]
+            iterable_shape = self._converter.list_shapes(self._hints[parameter.name])[0]
             return self._converter.convert_member(member, iterable_shape.item_types[0])
 
-    def _find_iterable_parameter(self, inputs: Inputs) -> str | None:
-        """Return the marked name of the parameter that receives a group's results page by page, if there is one.
-
-        The group must be the task's only input.
-        """
+    def _find_iterable_parameter(self, inputs: Inputs) -> ResultParameter | None:
+        """Return the parameter that receives a group's results page by page. The group must be the only input."""
         if len(inputs.parameters) != 1:
             return None
-        (marked_name,) = inputs.parameters
-        receives_group = marked_name[:1] in tuple(GROUP_MARKERS)
-        if not receives_group:
+        parameter = ResultParameter.parse(inputs.parameters[0])
+        if not parameter.is_group:
             return None
-        hint = self._hints.get(marked_name.lstrip(GROUP_MARKERS), Any)
-        return None if stream_type(hint, is_async=self._is_async) is None else marked_name
+        hint = self._hints.get(parameter.name, Any)
+        return None if stream_type(hint, is_async=self._is_async) is None else parameter
 
     def bind_all(self, inputs: Inputs) -> dict[str, Any]:
         """Convert the results of all parent tasks, which are already fetched, and return them by parameter name."""
         arguments: dict[str, Any] = {}
-        for index, marked_name in enumerate(inputs.parameters):
-            name = marked_name.lstrip(GROUP_MARKERS)
-            if name:
-                results = list(
-                    iter_member_results(
-                        inputs,
-                        [
-                            _apply_failure_policy(
-                                marked_name, [row for row in inputs.rows if row[INPUT_PARAMETER] == index]
-                            )
-                        ],
-                    )
-                )
+        for index, parameter in enumerate(map(ResultParameter.parse, inputs.parameters)):
+            if name := parameter.name:
+                rows = _apply_failure_policy(parameter, [row for row in inputs.rows if row[INPUT_PARAMETER] == index])
+                results = list(iter_member_results(inputs, [rows]))
                 with _errors_for_argument(name):
-                    arguments[name] = self._convert_argument(
-                        results, self._hints.get(name, Any), is_group=marked_name != name
-                    )
+                    arguments[name] = self._convert_argument(results, parameter)
         return arguments
 
-    def _convert_argument(self, results: list[MemberResult], hint: Any, *, is_group: bool) -> Any:
-        """Convert the results for one parameter to its declared type, ``hint``.
+    def _convert_argument(self, results: list[MemberResult], parameter: ResultParameter) -> Any:
+        """Convert the results for one parameter to its declared type.
 
-        A group's results become a list, and one task's result becomes a single value. ``is_group`` can be False even
-        for a group, because the low-level client and older brokers do not report groups. A single result is therefore
-        ambiguous. It is first converted as one task's result. If that fails and ``hint`` accepts a list, it is
-        converted as a group with one member.
+        A group's results become a list, and one task's result becomes a single value. A single result is ambiguous
+        unless it is known to be a group's. It is first converted as one task's result. If that fails and the type
+        accepts a list, it is converted as a group with one member.
         """
-        if is_group or len(results) != 1:
+        hint = self._hints.get(parameter.name, Any)
+        if parameter.is_group or len(results) != 1:
             return self._converter.convert(results, hint)
         try:
             return self._converter.convert(results[0], hint)
@@ -145,18 +128,18 @@ class ParentResults:
             return self._converter.convert(results, hint)
 
 
-def _apply_failure_policy(marked_name: str, rows: Rows) -> Rows:
+def _apply_failure_policy(parameter: ResultParameter, rows: Rows) -> Rows:
     """Drop the failed members from a page of a group's results, if the receiving parameter skips failures.
 
     A row with the state ``GROUP`` only starts a nested group, so it is kept. A purged member may well have succeeded,
     so it raises ``InvalidRequest`` instead of being dropped.
     """
-    if marked_name[:1] != SKIP_FAILED_MARKER:
+    if not parameter.skips_failed:
         return rows
     for row in rows:
         if row[INPUT_STATE] == PURGED:
             raise InvalidRequest(
-                f"argument {marked_name[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
+                f"argument {parameter.encode()[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
             )
     return [row for row in rows if row[INPUT_STATE] in ("completed", GROUP)]
 

@@ -36,7 +36,7 @@ from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.list_types import group_result_type
 from tq.app.workflows.handles import FailurePolicy, GroupHandle, WorkflowHandle, check_failure_policy
 from tq.app.workflows.idempotency import with_idempotency_key
-from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Nodes, NodeTask, Role, TaskNode
+from tq.app.workflows.nodes import GroupNode, Nodes, NodeTask, ResultParameter, Role, TaskNode
 from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
@@ -175,11 +175,10 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
         # Serialize the arguments now only to raise an error if they are invalid.
         task.definition.encode_partial_call(args, kwargs, parameter)
         on = SUCCESS
-        # After a group, the group's failure policy decides whether the task runs only if all members succeeded. A
-        # prefix on the parameter's name tells whether the failed members are kept in the list of results.
+        # After a group, the group's failure policy decides whether the task runs only if all members succeeded.
         if isinstance(previous, GroupNode):
             on = SUCCESS if previous.failed == "stop" else DONE
-            parameter = (KEEP_FAILED_MARKER if previous.failed == "keep" else SKIP_FAILED_MARKER) + parameter
+            parameter = ResultParameter.for_group(parameter, keeps_failed=previous.failed == "keep").encode()
         return Workflow((*self.nodes, TaskNode(task, args, kwargs, (self.last, on), parameter)))
 
     def on_failure(self, step: TaskLike[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
