@@ -29,7 +29,7 @@ from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.app.wrong_calls import misplaced_call_error
 from tq.client.task_records import Retry
-from tq.errors import InvalidRequest, NotInHandler
+from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
@@ -140,6 +140,15 @@ class _BaseStep(Generic[P, R]):
             )
         return None
 
+    def _create_call(
+        self, context: AttemptContext, args: tuple[Any, ...], kwargs: dict[str, Any], creator: Branch | None = None
+    ) -> StepCall:
+        call = self._call_class(self.identity, context, args, kwargs, creator)
+        if self.undo is not None:
+            call.has_undo = True
+            call.declare_undo(self.undo)
+        return call
+
     def _record_undo(
         self, call: StepCall, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
@@ -180,11 +189,8 @@ class _BaseStep(Generic[P, R]):
                 return await arun_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        call = self._call_class(self.identity, context, args, kwargs)
+        call = self._create_call(context, args, kwargs)
         call.site = site
-        if self.undo is not None:
-            call.has_undo = True
-            call.declare_undo(self.undo)
         if not call.begin_immediately():
             await arun_effects(call.begin())
             if call.has_outcome:
@@ -272,25 +278,13 @@ class Step(_BaseStep[P, R]):
             # A decorator has wrapped an `async def` function in a `def` function that returns its coroutine.
             return self._call_async(args, kwargs)  # type: ignore[return-value]
         context = self._recording_context()
-        nested_limits = self._bind_limits(args, kwargs) if context is None else None
-        if context is None and nested_limits is None:
-            with standalone_context(self.identity.name):
-                return self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        if current_loop_library():
-            raise misplaced_call_error(
-                f"cannot call step {self.identity.name} in an `async def` task: it is a `def` function and would "
-                "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
-                "`to_thread.run_sync` from trio or anyio."
-            )
         if context is None:
-            assert nested_limits is not None
-            return run_effects(nested_limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
+            return self._call_unrecorded(args, kwargs)
+        if current_loop_library():
+            raise _blocking_call_error(self.identity.name)
         _check_transaction(self.identity.name)
         close_broken_connections()
-        call = self._call_class(self.identity, context, args, kwargs, self._creator_branch)
-        if self.undo is not None:
-            call.has_undo = True
-            call.declare_undo(self.undo)
+        call = self._create_call(context, args, kwargs, self._creator_branch)
         # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
         # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
@@ -317,6 +311,16 @@ class Step(_BaseStep[P, R]):
             raise delivered from delivered.__cause__
         run_effects(call.deliver())
         return value
+
+    def _call_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        """Call the function outside a worker, or inside another step, where the step's limits still apply."""
+        limits = self._bind_limits(args, kwargs)
+        if limits is None:
+            with standalone_context(self.identity.name):
+                return self.function(*args, **kwargs)  # type: ignore[no-any-return]
+        if current_loop_library():
+            raise _blocking_call_error(self.identity.name)
+        return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the step from a thread that the task started, as a child of the branch that created the step."""
@@ -474,6 +478,13 @@ def standalone_context(name: str) -> Iterator[None]:
     finally:
         CURRENT_STEP.reset(step_token)
         CURRENT.reset(context_token)
+
+
+def _blocking_call_error(name: str) -> InvalidState:
+    return misplaced_call_error(
+        f"cannot call step {name} in an `async def` task: it is a `def` function and would block the event loop. Run "
+        "it in a thread with `asyncio.to_thread(step(f), ...)`, or with `to_thread.run_sync` from trio or anyio."
+    )
 
 
 def _check_transaction(name: str) -> None:
