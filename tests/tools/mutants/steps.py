@@ -122,8 +122,8 @@ MUTANTS = (
         "each replay restarts a wait's timeout",
         (
             "app/durable/await_tasks.py",
-            "(yield from resume_deadline(operation, handle.app, timeout_ms)) if is_resumed",
-            "step_log.log_ms + 20_000 if is_resumed",
+            "yield from resume_deadline(operation, self._handle.app, self._timeout_ms)",
+            "step_log.log_ms + 20_000",
         ),
     ),
     _steps(
