@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
-from tq.app.durable.fingerprints import Fingerprinter
+from tq.app.durable.fingerprints import Fingerprint, Fingerprinter
 from tq.app.durable.interfaces import SignalInterface
 from tq.app.durable.parent_task import as_parent
+from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
@@ -67,29 +69,40 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
     context = context_outside_step()
     if context is None:
         return to_text((yield from request(idempotency_key)))
-    fingerprinter = Fingerprinter()
-    if isinstance(to, TaskNode):
-        fingerprinter.add_call(to.call)
-    else:
-        fingerprinter.add_key(digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to))
-    fingerprinter.add_signal(signal.name, codec, value, signal.hint, data)
-    name, fingerprint = f"send {signal.name}", fingerprinter.finish(lambda keys: digest(b"send\0", *keys))
+    name, fingerprint = f"send {signal.name}", _fingerprint(signal, to, value, data)
     if context.step_log is None:
         id = yield from request(idempotency_key)
         note_submission(context, (name, fingerprint, [Submitted(id)]))
         return to_text(id)
     operation = create_operation(context, name, fingerprint)
     operation.arguments = ((to, value), {})
+    return to_text((yield from _send_durably(operation, request, idempotency_key)))
+
+
+def _fingerprint(signal: SignalInterface, to: Receiver, value: Any, data: bytes) -> Fingerprint:
+    fingerprinter = Fingerprinter()
+    if isinstance(to, TaskNode):
+        fingerprinter.add_call(to.call)
+    else:
+        fingerprinter.add_key(digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to))
+    fingerprinter.add_signal(signal.name, signal.app.codec, value, signal.hint, data)
+    return fingerprinter.finish(lambda keys: digest(b"send\0", *keys))
+
+
+def _send_durably(
+    operation: DurableOperation, request: Callable[[str], Effects[bytes]], idempotency_key: str | None
+) -> Effects[bytes]:
+    """Return the receiver's ID from the step history, or else send the signal with ``request`` and record the ID."""
 
     def send_and_record() -> Effects[bytes]:
         # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
         yield flush_step_log(operation.step_log)
         operation.step_log.check_open()
         id = yield from request(idempotency_key or to_text(operation.step_id()))
-        operation.append(step_record.encode_tasks(operation.key, name, [id]))
+        operation.append(step_record.encode_tasks(operation.key, operation.name, [id]))
         return id
 
     is_recorded = yield from operation.begin(is_step=False)
     if operation.has_outcome:  # An earlier run recorded an error, for example because the receiver had finished.
         operation.replay()  # This raises the error.
-    return to_text(operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record())))
+    return operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record()))
