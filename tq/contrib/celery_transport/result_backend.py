@@ -465,15 +465,7 @@ class Results(KeyValueStoreBackend):
             )
             if on_interval is not None and poll_count:
                 on_interval()  # This may raise a parent's error, which is more informative.
-            finished = {}
-            for id, value in zip(ids, values, strict=True):
-                meta = self._local.chord_only_results.get(id) or (self.decode_result(value) if value else None)
-                if meta and meta["status"] in states.READY_STATES:
-                    finished[id] = meta
-                elif on_message is not None and meta and value != pending[id]:
-                    pending[id] = value
-                    on_message(meta)
-            finished = _drop_outdated(client, finished)
+            finished = _drop_outdated(client, self._select_finished(zip(ids, values, strict=True), pending, on_message))
             # The first read skips this costly check, because most tasks get their result from Celery.
             if is_timed_out or (is_full_check_due and poll_count):
                 finished |= self._infer_outcomes(client, [id for id in ids if id not in finished])
@@ -491,6 +483,23 @@ class Results(KeyValueStoreBackend):
                 return
             if pending and is_timed_out:
                 raise TimeoutError("The operation timed out.")
+
+    def _select_finished(
+        self,
+        values: Iterable[tuple[str, bytes | None]],
+        last_seen: dict[str, bytes | None],
+        on_message: Callable[[dict[str, Any]], object] | None,
+    ) -> dict[str, dict[str, Any]]:
+        """Return the final states by task ID. Pass changed intermediate states to ``on_message``, and note them."""
+        finished = {}
+        for id, value in values:
+            meta = self._local.chord_only_results.get(id) or (self.decode_result(value) if value else None)
+            if meta and meta["status"] in states.READY_STATES:
+                finished[id] = meta
+            elif on_message is not None and meta and value != last_seen[id]:
+                last_seen[id] = value
+                on_message(meta)
+        return finished
 
     # ---- tasks without a stored result -------------------------------------------------------------
 
