@@ -28,7 +28,7 @@ from tq.worker.embedded.host_process import adapt_host_process
 from tq.worker.executors.asyncio_loop import AsyncioExecutor
 from tq.worker.executors.coroutines import TrioExecutor
 from tq.worker.executors.interrupt import can_interrupt
-from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.processes import ChildSettings, ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import Handlers
@@ -83,7 +83,7 @@ async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIte
             case "thread":
                 executor = ThreadExecutor(recorder, token.run_sync_soon)
             case "process":
-                executor = ProcessExecutor(recorder, nursery, TARGET, NO_RECYCLING, SeededRandom(7))
+                executor = ProcessExecutor(recorder, nursery, ChildSettings(TARGET), NO_RECYCLING, SeededRandom(7))
             case "async":
                 executor = TrioExecutor(recorder, nursery)
             case "asyncio" if is_embedded:

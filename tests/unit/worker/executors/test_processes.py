@@ -26,7 +26,7 @@ from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteResult
-from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.processes import ChildSettings, ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 
 pytestmark = pytest.mark.slow
@@ -37,7 +37,7 @@ MODULE = "tests.unit.worker.process_handlers"
 class Rig:
     def __init__(self, nursery: trio.Nursery, target: str, recycling: RecyclingLimits) -> None:
         self.ends = OutcomeRecorder()
-        self.processes = ProcessExecutor(self.ends, nursery, target, recycling, SeededRandom(7))
+        self.processes = ProcessExecutor(self.ends, nursery, ChildSettings(target), recycling, SeededRandom(7))
 
     def start(self, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
         attempt = create_attempt(HANDLERS, type, payload, number)
