@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import typer
 
@@ -24,6 +24,14 @@ def make_integer_parser(low: int = 0, high: int | None = None) -> Callable[[str]
         return int(digits)
 
     return parse
+
+
+def check_cluster_size(nodes: int, sizes: Sequence[int]) -> None:
+    """Raise ``BadParameter`` unless the value of ``--nodes`` is one of ``sizes``."""
+    if nodes not in sizes:
+        raise typer.BadParameter(
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, sizes))}", param_hint="--nodes"
+        )
 
 
 def parse_priority(text: str | None) -> int | None:

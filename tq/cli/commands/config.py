@@ -12,7 +12,7 @@ import typer
 
 from tq.cli.base import EXIT_USAGE, Format, Output, Verbose, fail, get_env, reports_errors
 from tq.cli.console import echo, print_message
-from tq.cli.numbers import make_integer_parser
+from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.options import completion
 from tq.cli.options.payload import BYTE_ORDER_MARKS
 from tq.cli.options.shared import ConfigFile
@@ -116,16 +116,9 @@ def init(
 
     Example: tq config init new --from broker.toml --host a --host b --host c
     """
-    from tq.cli.provisioning import node_files
-    from tq.config import CLUSTER_SIZES, load
-    from tq.system import RealRandom
+    from tq.config import CLUSTER_SIZES
 
-    # `CLUSTER_SIZES` includes 0, for a configuration that lists no peers.
-    sizes = [size for size in CLUSTER_SIZES if size]
-    if nodes not in sizes:
-        raise typer.BadParameter(
-            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, sizes))}", param_hint="--nodes"
-        )
+    check_cluster_size(nodes, [size for size in CLUSTER_SIZES if size])  # 0 is for a configuration without peers.
     if name is not None:
         completion.check_name("--name", name)
     if host:
@@ -145,6 +138,15 @@ def init(
         raise typer.BadParameter(
             "this option requires a --host for each node", param_hint="--add" if is_adding else "--from"
         )
+    _init_local_nodes(folder, nodes, name or DEFAULT_NAME)
+
+
+def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
+    """Write a configuration file for each node on this machine, and print the commands that start them."""
+    from tq.cli.provisioning import node_files
+    from tq.config import load
+    from tq.system import RealRandom
+
     local_nodes = node_files.plan_local_nodes(nodes)
     existing = [node.file for node in local_nodes if os.path.exists(folder / node.file)]
     if existing:
@@ -154,7 +156,7 @@ def init(
         if nodes > 1:
             node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
         for node in local_nodes:
-            text = node_files.render_config(node, local_nodes, name or DEFAULT_NAME)
+            text = node_files.render_config(node, local_nodes, name)
             (folder / node.file).write_text(text, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
@@ -201,8 +203,6 @@ def _init_machines(
 ) -> None:
     """Write a directory of configuration files for each host, and print what the user should do next.
 
-    This handles three cases: creating a cluster, adding nodes to a cluster, and expanding a single node into a cluster.
-
     Args:
         requested_name: The value of ``--name``, if any. An existing cluster or single node keeps its name.
         single_node_file: The configuration of an existing single node that becomes the first host.
@@ -210,26 +210,16 @@ def _init_machines(
         is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
     """
     from tq.cli.commands import certs, config_init
-    from tq.cli.provisioning import first_node
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
 
     machines = [_parse_machine(host) for host in hosts]
     for future_host in future_hosts:
         certs.check_host(future_host)
-    name = requested_name or DEFAULT_NAME
-    first_config = None
     if single_node_file is not None:
-        first_config = first_node.load_single_node(single_node_file)
-        existing_hash = first_node.hash_file(single_node_file)
-        machines[0] = attrs.evolve(machines[0], existing_config=first_config, existing_hash=existing_hash)
-        name = first_config.config.cluster.name
-        client_port, _peer_port, _metrics_port = machines[0].ports
-        if machines[0].port not in (None, client_port):
-            raise typer.BadParameter(
-                f"{hosts[0]!r} must use port {client_port}, because the existing node's clients connect to that port",
-                param_hint="--host",
-            )
+        machines[0] = _adopt_single_node(machines[0], hosts[0], single_node_file)
+    first_config = machines[0].existing_config
+    name = (requested_name or DEFAULT_NAME) if first_config is None else first_config.config.cluster.name
     names = [machine.name for machine in machines]
     if not is_adding and (len(hosts) not in CLUSTER_SIZES or len(set(names)) < len(names)):
         raise typer.BadParameter(
@@ -237,11 +227,7 @@ def _init_machines(
         )
     # The module that creates certificates is imported late, because it needs the optional `cryptography` package.
     authority = certs.import_certificate_authority()
-    ca_files = () if is_adding else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
-    existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]
-    if existing:
-        advice = "Copy it to its machine, or delete it and try again" if is_adding else "Choose another directory"
-        fail(f"{folder / existing[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
+    _check_unused(folder, names, is_adding=is_adding)
     now_s = get_env(context).now()
     try:
         # Added nodes reuse the existing cluster's certificate authority, secret and admin key.
@@ -265,17 +251,35 @@ def _init_machines(
     if is_adding:
         _print_added_node_steps(shared.peers, names)
     elif first_config is not None:
-        _print_first_node_steps(machines[0], single_node_file, written[0])
-        print_message(
-            "next, copy the other directories to their machines and start the brokers there. `deploy/install.sh nodes "
-            f"DIRECTORY...` performs both steps. Then run `{_format_add_command(names[1:])}`"
-        )
-        print_message(
-            "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
-            "node"
-        )
+        _print_expansion_steps(machines[0], single_node_file, written[0], names[1:])
     else:
         _print_new_cluster_steps(folder, machines)
+
+
+def _adopt_single_node(machine: Machine, host: str, file: Path) -> Machine:
+    """Return ``machine``, which was given as ``host``, with the existing node's configuration from ``file``."""
+    from tq.cli.provisioning import first_node
+
+    config = first_node.load_single_node(file)
+    machine = attrs.evolve(machine, existing_config=config, existing_hash=first_node.hash_file(file))
+    client_port, _peer_port, _metrics_port = machine.ports
+    if machine.port not in (None, client_port):
+        raise typer.BadParameter(
+            f"{host!r} must use port {client_port}, because the existing node's clients connect to that port",
+            param_hint="--host",
+        )
+    return machine
+
+
+def _check_unused(folder: Path, names: list[str], *, is_adding: bool) -> None:
+    """Exit if a node's directory, or a new cluster's certificate authority, would overwrite something."""
+    from tq.cli.commands import config_init
+
+    ca_files = () if is_adding else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
+    existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]
+    if existing:
+        advice = "Copy it to its machine, or delete it and try again" if is_adding else "Choose another directory"
+        fail(f"{folder / existing[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
 
 
 def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list[str]) -> None:
@@ -318,14 +322,21 @@ def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
     )
 
 
-def _print_first_node_steps(machine: Machine, old_file: Path | None, new_file: Path) -> None:
-    """Tell the user how to switch an existing single node to its new configuration as the first node of a cluster."""
+def _print_expansion_steps(machine: Machine, old_file: Path | None, new_file: Path, new_names: list[str]) -> None:
+    """Tell the user how to switch an existing single node to its new configuration, and add the other nodes."""
     assert machine.existing_config is not None
     node = machine.existing_config.config.node
     print_message(
         f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {old_file} "
         f"with the files in {new_file.parent} and restart the broker. Clients on that machine can connect without TLS "
         "or an API key until you set tls.clients and auth.required to true"
+    )
+    print_message(
+        "next, copy the other directories to their machines and start the brokers there. `deploy/install.sh nodes "
+        f"DIRECTORY...` performs both steps. Then run `{_format_add_command(new_names)}`"
+    )
+    print_message(
+        "delete old VM snapshots of the first machine. A broker started from one would run as a separate single node"
     )
 
 

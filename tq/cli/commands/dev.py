@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,7 +16,7 @@ from tq.cli import times
 from tq.cli.base import get_env, new_client, reports_errors
 from tq.cli.commands.events import describe_extra
 from tq.cli.console import echo, sanitize
-from tq.cli.numbers import make_integer_parser
+from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.options import app_path, completion, shared
 from tq.cli.output import render
 from tq.errors import ConfigError, TqError
@@ -134,7 +135,6 @@ def run(
     portability.require_64_bits("`tq dev`")
     from tq.config import expand_home
     from tq.devserver.run import DevOptions, Hooks, control_node, main
-    from tq.errors import ConfigError
     from tq.observability import log_setup
     from tq.protocol.addresses import is_embedded, mask_brokers
     from tq.util.app_loading import EMBEDDED_UNDER_DEV
@@ -147,11 +147,7 @@ def run(
         brokers = listen or mask_brokers(address or "") or f"127.0.0.1:{limits.PORT_CLIENT}"
         echo(control_node(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
         return
-    if nodes not in CLUSTER_SIZES:
-        raise typer.BadParameter(
-            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, CLUSTER_SIZES))}",
-            param_hint="--nodes",
-        )
+    check_cluster_size(nodes, CLUSTER_SIZES)
     data = None if data is None else Path(expand_home(str(data), Path()))
     # Only a multi-node cluster writes a configuration file for each node, starting with n1.toml.
     if data is not None and nodes == 1 and os.path.exists(data / "n1.toml"):
@@ -183,23 +179,22 @@ def run(
         outbox=outbox,
     )
     log_setup.configure("info", log_format)
-    is_coloured = get_env(context).has_colour()
-
-    def print_line(source: str, line: str) -> None:
-        """Print a line from a broker, the worker or another source, prefixed with the source's name or as a JSON log
-        record.
-        """
-        if log_format == "json":
-            log_setup.forward_child_line(source, line)
-            return
-        prefix = f"{source:<6} |"
-        colour = COLOURS.get(source, BROKER_COLOUR)
-        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
-
+    print_line = (
+        log_setup.forward_child_line
+        if log_format == "json"
+        else partial(_print_prefixed, is_coloured=get_env(context).has_colour())
+    )
     hooks = Hooks(
         write_cluster_config, lambda brokers: start_event_reporter(brokers, lambda line: print_line("tasks", line))
     )
     raise typer.Exit(main(options, os.environ, print_line, hooks))
+
+
+def _print_prefixed(source: str, line: str, *, is_coloured: bool) -> None:
+    """Print a line from a broker, the worker or another source, after the source's name."""
+    prefix = f"{source:<6} |"
+    colour = COLOURS.get(source, BROKER_COLOUR)
+    echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
 
 
 def write_cluster_config(folder: Path, addresses: Sequence[NodeAddresses]) -> None:

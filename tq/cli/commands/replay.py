@@ -119,10 +119,16 @@ def replay(
             dead = _fetch_histories(client, _list_dead_ids(client, loaded, queue, type), None, may_be_purged=True)
             with_undos = (history for history in dead if history.undos)
             reports += _replay_all(loaded, client, with_undos, call_timeout_s, only_undos=True)
+    _print_reports(common.output, reports)
+    if any(report.status in ("diverges", "pauses", "fails") for report in reports):
+        raise typer.Exit(EXIT_FAILED)
+
+
+def _print_reports(output: Format, reports: list[Any]) -> None:
     counts = Counter(str(report.status) for report in reports)
     findings = [report for report in reports if report.status != "ok"]
     notes = [{"id": report.id, "type": report.type, "message": note} for report in reports for note in report.notes]
-    if common.output is Format.TABLE:
+    if output is Format.TABLE:
         for report in findings:
             echo_line(f"{report.id} {report.type} {report.status}: {report.message}")
             for call in report.held_calls:
@@ -132,11 +138,7 @@ def replay(
         summary = ", ".join([f"{status} {count:,}" for status, count in sorted(counts.items())])
         print_message(f"replayed {pluralize(len(reports), 'task')}{': ' if summary else ''}{summary}")
     else:
-        render.print_document(
-            {"counts": dict(counts), "tasks": render.to_json(findings), "notes": notes}, common.output
-        )
-    if counts["diverges"] or counts["pauses"] or counts["fails"]:
-        raise typer.Exit(EXIT_FAILED)
+        render.print_document({"counts": dict(counts), "tasks": render.to_json(findings), "notes": notes}, output)
 
 
 def _list_ids(client: Client, queue: str | None, type: str | None) -> Iterator[str]:

@@ -11,7 +11,7 @@ import typer
 from tq.cli import times
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, Format, Output, fail, get_env, reports_errors
 from tq.cli.console import echo, print_message
-from tq.cli.numbers import make_integer_parser
+from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.output import render
 from tq.util.quantities import pluralize
 
@@ -85,11 +85,7 @@ def run(
             "`tq verify` relies on Python assertions, which are disabled. Run it without -O and without PYTHONOPTIMIZE",
             EXIT_USAGE,
         )
-    if nodes not in CLUSTER_SIZES:
-        raise typer.BadParameter(
-            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, CLUSTER_SIZES))}",
-            param_hint="--nodes",
-        )
+    check_cluster_size(nodes, CLUSTER_SIZES)
     if runs is not None and minutes is not None:
         raise typer.BadParameter("--runs and --minutes cannot be combined")
     from tq.observability import log_setup
