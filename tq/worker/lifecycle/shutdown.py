@@ -17,8 +17,10 @@ import os
 import signal
 import threading
 from collections.abc import Callable
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
+import psutil
 import trio
 
 from tq import portability
@@ -27,7 +29,6 @@ from tq.system import Clock
 from tq.worker.core import CLEANUP_MS, WorkerCore, WorkerState
 from tq.worker.executors.processes import ChildProcess, ProcessExecutor
 from tq.worker.executors.threads import HandlerThread
-from tq.worker.lifecycle.handler_programs import HandlerPrograms, InterruptedThread
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.sweeper import POLL_S, is_running, send_signal
 from tq.worker.logger import get_log
@@ -118,3 +119,39 @@ class Shutdown:
             await trio.sleep(POLL_S)
         self._core.is_ending_subprocesses = False
         self._wake()
+
+
+class InterruptedThread(NamedTuple):
+    """A thread that has been running an attempt since ``start_s``, on the clock of ``process_clock_s``."""
+
+    pid: int
+    native_id: int
+    start_s: float
+
+
+class HandlerPrograms:
+    """The programs that interrupted handler threads have started. Only Linux reports a program's thread.
+
+    They are remembered, because the kernel gives them a new parent when their thread or parent exits.
+    """
+
+    def __init__(self) -> None:
+        self._pids: set[int] = set()
+
+    def find(self, running: set[int], threads: list[InterruptedThread]) -> set[int]:
+        """Return the ``running`` processes that descend from these threads, or from those of an earlier call."""
+        since_s = {
+            pid: thread.start_s
+            for thread in threads
+            for pid in portability.list_thread_children(thread.pid, thread.native_id)
+        }
+        found, parents = self._pids & running, {}
+        for pid in running - found:
+            with suppress(OSError, psutil.Error):  # The process has exited.
+                parents[pid] = psutil.Process(pid).ppid()
+                if pid in since_s and portability.process_start_s(pid) >= since_s[pid]:
+                    found.add(pid)
+        while children := {pid for pid, parent in parents.items() if parent in found} - found:
+            found |= children
+        self._pids = found
+        return found
