@@ -203,11 +203,7 @@ def _init_machines(
 ) -> None:
     """Write a directory of configuration files for each host, and print what the user should do next.
 
-    Args:
-        requested_name: The value of ``--name``, if any. An existing cluster or single node keeps its name.
-        single_node_file: The configuration of an existing single node that becomes the first host.
-        future_hosts: Additional host names to include in the certificates.
-        is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
+    The arguments are the options of ``init``. An existing cluster or single node keeps its name.
     """
     from tq.cli.commands import certs, config_init
     from tq.config import CLUSTER_SIZES, load
