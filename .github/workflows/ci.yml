@@ -1,4 +1,4 @@
-# The fast checks. .ci/run has the complete set, which needs root and system packages.
+# The checks that need no system packages. .ci/run has the complete set, which needs root.
 name: CI
 
 on:
@@ -12,12 +12,12 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", targets: check docs test }
+          - { python: "3.11", targets: check docs test test-unit }
           - { python: "3.15", targets: test-worker QUICK=1 RETRY=1 }
     steps:
       - uses: actions/checkout@v5
