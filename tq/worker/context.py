@@ -135,7 +135,6 @@ class Context(_Base):
         A step that a compensation calls has its own ID, so read the original ID in the compensation's function and pass
         it as an argument. A step that is called inside another step shares the outer step's ID.
         """
-        # Inside a step, this is a function that computes the step's ID. Otherwise it is None.
         step = CURRENT_STEP.get()
         return self.headers.get(STEP_HEADER, self.id) if step is None else str(uuid.UUID(bytes=step()))
 
@@ -185,7 +184,6 @@ class Context(_Base):
         For example, ``current().group.submit(count.task(path))`` adds a ``count`` task. This works even after the group
         has been closed, when other callers can no longer add tasks.
         """
-        # The task ID and the fencing token identify this attempt to the broker.
         return OwnGroup((cast("AttemptContext", self).id_bytes, self.fence))
 
     def progress(self, done: float, total: float | None = None, note: str | None = None) -> None:
@@ -396,7 +394,6 @@ if not TYPE_CHECKING:  # Releases up to 0.3.0 exposed these names. See also `tq.
         """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
 
         def tell(self, context: Context, part: Any) -> None:
-            """Stream a partial result of the running task. This is the old name of ``publish``."""
             self.publish(context, part)
 
     def waiting(endless_for: bytes | None = None) -> AbstractContextManager[None]:

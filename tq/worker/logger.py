@@ -20,10 +20,7 @@ class _State:
 
 
 def get_log() -> Any:
-    """Return the worker's own logger.
-
-    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
-    """
+    """Return the worker's own logger, which is fixed inside a ``pinned_logger`` block."""
     return _get_structlog_logger() if _State.log is None else _State.log
 
 

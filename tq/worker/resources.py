@@ -110,11 +110,7 @@ def plan_child_resources(handlers: Handlers, factories: Mapping[str, Factory]) -
 def _choose_locations(
     name: str, factory: Factory, requesters: list[Handler], default_executors: set[str]
 ) -> Iterable[Location]:
-    """Yield where one resource is created, given the handlers that request it.
-
-    A ``def`` factory runs in the main process (``"process"``), in child processes (``"child"``), or in both. An ``async
-    def`` factory runs on the one event loop that its handlers use. Raises ``ConfigError`` if there is no such loop.
-    """
+    """Yield where one resource is created. Raises ``ConfigError`` if an ``async def`` factory has no single loop."""
     if not is_async_factory(factory):
         executors = {requester.executor for requester in requesters}
         # The executor named "process" runs handlers in child processes. The location of that name is the main process.

@@ -56,11 +56,10 @@ class LogCapture:
         return line
 
     def add(self, now_ms: int, fields: Mapping[str, Any]) -> bool:
-        """Store a line among the attempt's most recent ones, and return whether the rate limit allows writing it.
+        """Keep a line that was logged at the Unix time ``now_ms``, and return whether the rate limit allows writing it.
 
-        ``now_ms`` is the Unix time at which the line was logged.
+        A dropped line is kept too, so that it can be shown with the attempt's error.
         """
-        # The line is stored even if the rate limit drops it, so that it can be shown with the attempt's error.
         self.keep(now_ms, fields)
         return self.admit(now_ms)
 
@@ -68,7 +67,6 @@ class LogCapture:
         return list(self._last_lines)
 
     def take_dropped(self) -> int:
-        """Return how many lines were dropped since the last call."""
         count, self.dropped = self.dropped, 0
         return count
 

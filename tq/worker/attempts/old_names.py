@@ -32,18 +32,12 @@ class OldContextNames:
     word = renamed_attribute("word", "latest_progress")
 
     def remembering(self: _CurrentNames) -> Any:
-        """Return the task's step history, creating it if necessary. This is the old name of ``ensure_step_log``."""
         return self.ensure_step_log()
 
     def take_submitted(self: _CurrentNames) -> Any:
-        """Return and forget the submissions that the task made before its first step.
-
-        This is the old name of ``take_early_submissions``.
-        """
         return self.take_early_submissions()
 
     def wait_by(self: _CurrentNames, event: Any) -> None:
-        """Make ``wait_cancelled`` wait on ``event``. This is the old name of ``use_cancel_event``."""
         self.use_cancel_event(event)
 
 
@@ -56,26 +50,16 @@ class Channel(Protocol):
     def now_ms(self) -> int: ...
 
     def tell(self, context: AttemptState) -> None:
-        """Send the task's latest progress report soon. This is the old name of ``report_progress``."""
         cast("CurrentChannel", self).report_progress(context)
 
     def save(self, context: AttemptState, number: int, data: bytes | None, done: Any) -> None:
-        """Send a checkpoint to the broker, and then call ``done``. This is the old name of ``save_checkpoint``."""
         cast("CurrentChannel", self).save_checkpoint(context, number, data, done)
 
     def more(self, context: AttemptState, number: int, cursor: bytes, got: Any, is_memory: bool = False) -> None:
-        """Request the next page of dependency results, or of the step history if ``is_memory`` is true.
-
-        This is the old name of ``fetch_page``. The callback ``got`` receives the page.
-        """
         cast("CurrentChannel", self).fetch_page(context, number, cursor, got, is_memory)
 
     def remember(self, context: AttemptState, number: int, rows: list[Any], done: Any) -> None:
-        """Send step records to the broker, and call ``done`` with its response. This is the old name of
-        ``append_steps``.
-        """
         cast("CurrentChannel", self).append_steps(context, number, rows, done)
 
     def put_aside(self, context: AttemptState) -> None:
-        """Suspend the running task. This is the old name of ``suspend``."""
         cast("CurrentChannel", self).suspend(context)

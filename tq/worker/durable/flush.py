@@ -44,7 +44,6 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
 
 
 async def await_until(step_log: StepLog, condition: Condition) -> None:
-    """Wait on trio or asyncio until the condition holds."""
     if condition():
         return
     event, post = create_loop_event()
@@ -67,7 +66,6 @@ def load_history(step_log: StepLog) -> None:
 
 
 async def aload_history(step_log: StepLog) -> None:
-    """Load the task's complete step history before its function starts, without blocking the event loop."""
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -107,11 +105,7 @@ async def afinish_run(context: AttemptContext, step_log: StepLog, outcome: Attem
 
 
 def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
-    """Return the outcome to report for a durable task that tq has stopped before its function finished.
-
-    The outcome is PAUSE if the task's code no longer matches its step history. Otherwise the task was suspended, and
-    the outcome is WAIT, together with what the task is waiting for, or LIMITED if that includes a step's limits.
-    """
+    """Return the outcome of a durable task that has paused or was suspended before its function finished."""
     if step_log.divergence is not None:
         return AttemptOutcome(PAUSE, step_log.divergence.to_body())
     suspension = step_log.waits.suspension
@@ -122,24 +116,14 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Prevent further steps after the task function has ended.
-
-    The function may have returned while a coroutine or thread that it started (a branch) is still running. If such a
-    branch later tries to run a step or to wait, that work is lost, and a warning is logged. There is no warning if the
-    function failed, or if the task is being suspended or paused (``is_stopping``).
-    """
+    """Prevent further steps. If the function has returned, a branch that still tries one is logged as lost work."""
     has_returned = outcome.kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
     step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
 
 
 def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Append the final records to the task's step history after the task function has ended.
-
-    The history may hold steps from earlier attempts that the function did not call this time. One record lists them, so
-    that later attempts need not call them either. If the attempt failed, the step errors that the function did not
-    handle are recorded too.
-    """
+    """Append the final records after the task function has ended, such as its skipped steps and unhandled errors."""
     kind, body = outcome
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return

@@ -168,12 +168,10 @@ class Matcher:
         return False
 
     def match_same_call(self, held: Collection[Call]) -> Call | None:
-        """Match the oldest unmatched history entry to a call that has only moved within the function, and return that
-        call.
+        """Match the oldest unmatched entry to a call that has only moved within the function, and return that call.
 
-        A call's key can depend on the step before it. If changed code puts another step there, the call no longer
-        matches its entry exactly. ``held`` lists the calls that are waiting because they had no exact match. Return
-        None unless exactly one of them has the entry's name and is otherwise equal to the recorded call.
+        A call's key can depend on the step before it, so it changes if the code puts another step there. Return None
+        unless exactly one of the ``held`` calls is otherwise equal to the recorded call.
         """
         call = self.find_same_call(held)
         if call is not None:
@@ -268,7 +266,6 @@ class Matcher:
             entry.step
             for key, entry in self._attempt_history.required.items()
             if key not in self._matched
-            # CUT is the record of a cancelled call.
             and entry.step.kind is not Kind.CUT
             and entry.number not in self._history.skipped_rows
         ]

@@ -1,11 +1,9 @@
-"""An index that quickly finds the unhandled step errors that one part of a task function has seen. A *branch* is a trio
-task, asyncio task or thread that runs part of the function. A *clue* is an index key: a branch, task, nursery or stack
-frame through which an error can reach other code.
+"""An index that quickly finds the unhandled step errors that a branch (``branches.py``) has seen.
 
-Every step call asks which errors its branch has seen (``branches.py``). If thousands of concurrent branches fail,
-examining each error for each call would take minutes. Each error is therefore listed under its clues, and only errors
-that share a clue with the calling branch are examined. The clues must cover every case in which ``errors_seen_by``
-returns an error.
+Every step call asks for those errors. If thousands of concurrent branches fail, examining each error for each call
+would take minutes. Each error is therefore listed under its *clues*: the branches, tasks, nurseries and stack frames
+through which it can reach other code. Only errors that share a clue with the calling branch are examined. The clues
+must cover every case in which ``errors_seen_by`` returns an error.
 
 Python does not report when an exception is raised again, so one cost remains linear in the number of errors: each query
 checks which tracebacks have been replaced. That loop runs in C, and trio's errors do not need it.
@@ -61,7 +59,6 @@ class PendingErrors:
         return iter(self._clues)
 
     def append(self, pending: PendingError) -> None:
-        """Add an error, and index it under each place through which it can reach other code."""
         self._clues[pending] = set()
         task = pending.branch.task
         if hasattr(task, "parent_nursery"):  # Only trio tasks have this attribute.
@@ -94,11 +91,7 @@ class PendingErrors:
                 self._snapshots_by_waiter[waiting_task].discard(pending.existing_tasks)
 
     def seen_by(self, branch: Branch) -> list[PendingError]:
-        """Return the errors that have reached the calling coroutine or thread, which ``branch`` must represent.
-
-        The index supplies the candidates, and ``errors_seen_by`` checks each of them exactly. The result is the same as
-        if it had checked all errors.
-        """
+        """Return what ``errors_seen_by`` would return for all errors. ``branch`` must represent the caller."""
         tracebacks = self._tracebacks
         # An error that was raised again has a new traceback, and must be indexed again. ``compress`` and ``map`` select
         # those errors without a slow Python loop.
@@ -106,7 +99,6 @@ class PendingErrors:
             self._list_by_traceback(pending)
         candidates = {pending for clue in self._clues_of(branch) for pending in self._by_clue.get(clue, ())}
         seen = errors_seen_by(branch, sorted(candidates, key=lambda pending: pending.sequence))
-        # If the caller has seen a cancellation, any of the errors may have caused it, so all of them count as seen.
         return list(self) if any(pending.is_cancelled for pending in seen) else seen
 
     def _list_under(self, pending: PendingError, clue: Hashable) -> None:
@@ -118,7 +110,6 @@ class PendingErrors:
 
         Code that runs in one of those frames may have caught the error.
         """
-        # Raising the error again replaces its traceback. Keep this one, so that such a change can be detected.
         self._tracebacks[pending] = pending.error.__traceback__
         for frame in traceback_frames(pending.error):
             self._list_under(pending, frame)
@@ -131,11 +122,9 @@ class PendingErrors:
             self._task_snapshots.add(snapshot)
 
     def _clues_of(self, branch: Branch) -> Iterator[Hashable]:
-        """Yield the index keys (clues) of all errors that may have reached the calling coroutine or thread, ``branch``.
+        """Yield the clues of all errors that may have reached ``branch``, which must represent the caller.
 
-        The keys cover errors from the caller's descendants and ancestors, errors that passed through its stack frames,
-        errors that were raised before it started, and errors from trio nurseries that have exited. Keys that no longer
-        have errors are discarded on the way.
+        Clues that no longer have errors are discarded on the way.
         """
         yield _BELOW, branch
         yield from ancestry(branch)
@@ -147,7 +136,6 @@ class PendingErrors:
                 for tasks in self._snapshots_by_waiter.get(waiter, ()):
                     if branch.task not in tasks and find_starter(waiting_tasks, tasks) is waiter:
                         yield waiter, tasks
-        # Each snapshot holds the tasks that existed when an error was raised. A task outside it started later.
         self._task_snapshots = {tasks for tasks in self._task_snapshots if tasks in self._by_clue}
         yield from [tasks for tasks in self._task_snapshots if branch.task not in tasks]
         # A thread counts as the task that started it.

@@ -41,7 +41,6 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
     for attempt_history in step_log.history.attempts_to_check():
         copy_context().run(run, step_log.begin_replay(attempt_history))
-        # Wait for any steps that the replay has left running, and then reset the replay state for the retry.
         wait_until(step_log, step_log.is_idle)
         _begin_retry(step_log)
 

@@ -46,10 +46,7 @@ LEAK_HINT: Final = "enter cancel scopes and nurseries using `with`, and start tr
 
 
 class TrioExecutor:
-    """Runs ``async def`` handlers on the worker's trio loop, in a pool of reusable trio tasks called *runners*.
-
-    The runners live in ``nursery``.
-    """
+    """Runs ``async def`` handlers on the worker's trio loop, in runners that live in ``nursery``."""
 
     def __init__(self, done: FinishCallback, nursery: trio.Nursery) -> None:
         self._done = done
@@ -111,10 +108,7 @@ class TrioExecutor:
             self._wake_runner()
 
     async def _run(self) -> None:
-        """Act as one runner: run the queued attempts, and sleep whenever the queue is empty.
-
-        The runner exits after a handler has set a context variable, because later attempts would see that value.
-        """
+        """Act as one runner: run the queued attempts, and sleep whenever the queue is empty."""
         queue = self._queue
         task = trio.lowlevel.current_task()
         now_s = trio.lowlevel.current_clock().current_time
@@ -148,11 +142,10 @@ class TrioExecutor:
             raise
 
     async def _run_in_scope(self, now_s: Callable[[], float], current: list[RunningAttempt | None]) -> bool:
-        """Run queued attempts one after another in a shared cancel scope, and return whether this runner can be reused.
+        """Run queued attempts in a shared cancel scope, and return whether the context variables are unchanged.
 
-        A runner cannot be reused after a handler has set context variables, which would leak into the next attempt. The
-        loop also ends when the shared scope was cancelled to stop an attempt, or when a handler leaves a scope of its
-        own open. The running attempt is kept in ``current[0]``, so that the caller can fail it if trio raises.
+        The loop also ends when the scope was cancelled to stop an attempt, or when a handler leaves a scope of its own
+        open. The running attempt is kept in ``current[0]``, so that the caller can fail it if trio raises.
         """
         queue, done = self._queue, self._done
         are_variables_unchanged = True

@@ -97,10 +97,7 @@ class ThreadExecutor:
         self._idle.clear()
 
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Report an attempt's outcome, and return its thread to the pool if the thread is idle.
-
-        The thread is not idle if it went straight on to a prefetched attempt (``successor``), or has exited.
-        """
+        """Report an attempt's outcome, and return its thread to the pool unless it has exited or taken a successor."""
         thread, attempt.executor_handle = attempt.executor_handle, None
         is_busy = attempt.successor is not None and attempt.successor.is_started_by_executor
         if not is_busy and not thread.is_retired:

@@ -118,7 +118,6 @@ def _lock_own_directory(path: Path) -> int:
 
 
 def _delete_abandoned(parent: Path) -> None:
-    """Delete this user's metrics directories that no process has locked."""
     for directory in parent.glob(f"{PREFIX}*"):
         with suppress(OSError):  # The directory is locked or another user's, or another worker is deleting it.
             lock = _lock_own_directory(directory)

@@ -45,7 +45,6 @@ class ProcessFiles:
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics of all running and exited processes, combined. Corrupt files are left out."""
-        # First merge the files of exited processes, so that they do not accumulate.
         self.compact()
         with self._lock:
             paths = [path for path in self._directory.glob("*.db") if _has_content(path)]
@@ -58,7 +57,6 @@ class ProcessFiles:
         """Move the values of exited processes into the combined files, and delete those processes' files."""
         with self._lock:
             for path in list(self._directory.glob("*.db")):
-                # Each file is named KIND_PID.db. A combined file has a word instead of the PID.
                 kind, _, pid = path.stem.rpartition("_")
                 if pid.isdigit() and not psutil.pid_exists(int(pid)):
                     # The other kinds are gauges whose values end with their process.
@@ -68,7 +66,6 @@ class ProcessFiles:
 
 
 def _merge(paths: Iterable[Path]) -> list[Metric]:
-    """Parse metric files, and combine their values."""
     return list(MultiProcessCollector.merge([str(path) for path in paths]))  # type: ignore[no-untyped-call]
 
 
@@ -93,14 +90,12 @@ def _has_content(path: Path) -> bool:
 
 
 def _add_values(source: Path, combined: Path, kind: str) -> None:
-    """Add the values in the file ``source`` to the file ``combined``, by the rule for their kind of metric."""
     file: Any = MmapedDict(str(combined))  # type: ignore[no-untyped-call]
     with closing(file):
         stored = {key: (value, set_at) for key, value, set_at in file.read_all_values()}
         for key, value, set_at, _position in file.read_all_values_from_file(str(source)):
             if key in stored:
                 stored_value, stored_at = stored[key]
-                # This kind of gauge keeps the value that was set last, so an older one is ignored.
                 if kind == MOST_RECENT and set_at <= stored_at:
                     continue
                 value = COMBINE_BY_KIND[kind](stored_value, value)

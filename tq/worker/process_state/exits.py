@@ -21,7 +21,6 @@ EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # The other ``os.
 
 @contextmanager
 def guard_exit_calls() -> Iterator[None]:
-    """Replace the exit functions of ``os`` with guarded versions for the duration of the block."""
     originals = {name: getattr(os, name) for name in EXIT_FUNCTIONS}
     for name, original in originals.items():
         setattr(os, name, _guard(name, original))
@@ -33,12 +32,9 @@ def guard_exit_calls() -> Iterator[None]:
 
 
 def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a version of ``os.<name>`` that raises ``SystemExit`` when a handler calls it."""
 
     @wraps(original)
     def call(*arguments: Any, **keywords: Any) -> Any:
-        # A process that a handler has forked may exit freely. So may code outside any handler, which has no ``CURRENT``
-        # task.
         if forks.is_forked() or CURRENT.get(None) is None:
             return original(*arguments, **keywords)
         raise SystemExit(

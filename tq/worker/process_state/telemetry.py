@@ -56,8 +56,6 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
 
 
 def _find_flushers() -> list[tuple[str, Callable[[], object]]]:
-    """Return the name and flush function of each SDK that the application has loaded."""
-    # Combine the OpenTelemetry providers that were registered explicitly with the global ones.
     providers = list(_providers)
     for module, getter in GLOBAL_PROVIDERS.items():
         # vars() avoids the deprecation warnings that a renamed module raises on attribute access.
