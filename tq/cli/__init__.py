@@ -28,7 +28,6 @@ def program(command: str = "", **defaults: str) -> None:
         with permanent_imports():
             from tq.cli.main import main
     except KeyboardInterrupt:
-        # 130 is the conventional exit status after SIGINT.
         raise SystemExit(130) from None
     except ModuleNotFoundError as error:
         raise SystemExit(_format_missing_dependency(error)) from error
@@ -41,7 +40,6 @@ def program(command: str = "", **defaults: str) -> None:
 
 
 def _is_imported_by_tq(error: ModuleNotFoundError) -> bool:
-    """Return whether the failed import was made by a tq module rather than by user code."""
     frame = error.__traceback__
     while frame is not None and frame.tb_next is not None:
         frame = frame.tb_next

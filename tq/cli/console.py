@@ -35,7 +35,6 @@ sanitize_json: Final = escape_json_controls
 
 
 def _replace_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Replace characters that the output encoding lacks. This is a codec error handler."""
     assert isinstance(error, UnicodeEncodeError)
     unencodable = error.object[error.start : error.end]
     return "".join(
@@ -60,7 +59,6 @@ def prepare_streams() -> None:
                 os.close(opened)
             os.set_inheritable(descriptor, True)
             setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", encoding="utf-8", closefd=False))
-    # This error handler substitutes ASCII for characters that the stream's encoding lacks.
     for stream in (sys.stdout, sys.stderr):
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
@@ -92,7 +90,6 @@ def echo_advice(text: str) -> None:
 
 
 def uses_embedded_queue() -> bool:
-    """Return whether the running command's address is that of an embedded queue."""
     from tq.protocol.addresses import is_embedded  # `tq --help` must not load the protocol.
 
     return is_embedded(BROKERS.get())
@@ -116,7 +113,6 @@ def echo_bytes(data: bytes) -> None:
 
 
 def can_encode(text: str) -> bool:
-    """Return whether the encoding of standard output supports every character in ``text``."""
     try:
         text.encode(sys.stdout.encoding or "utf-8")
     except UnicodeEncodeError:

@@ -57,7 +57,6 @@ def new_app(first_argument: str | None = None) -> typer.Typer:
 
 
 def _load_commands(modules: Iterable[str]) -> typer.Typer:
-    """Build an application with the commands that these modules define."""
     app = _new_root(Root)
     for module in modules:
         import_module(f"tq.cli.commands.{module}").register(app)

@@ -27,15 +27,10 @@ class QueueChoice:
 
 
 def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
-    """Choose the queue for ``tq submit``, and return it with an optional notice for the user.
+    """Choose the queue for ``tq submit``. A ``queue`` that the user requested is always used.
 
-    If no connected worker takes this task type from the default queue, a queue that such workers do use is chosen
-    instead. If no worker will take the task, the notice warns that it will stay pending. If the workers cannot be
-    listed, the requested or default queue is used without a notice.
-
-    Args:
-        queue: The queue that the user requested, if any. It is always used.
-        can_reroute: Whether a queue other than ``default`` may be chosen if none was requested.
+    Otherwise, if no connected worker takes this task type from the default queue, ``can_reroute`` permits choosing a
+    queue that such workers do use. If the workers cannot be listed, there is no rerouting and no notice.
     """
     chosen = queue or DEFAULT_QUEUE
     try:
@@ -68,10 +63,6 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
 
 
 def _find_recent_queue(client: Client, type: str, served_queues: list[str]) -> str:
-    """Choose one of ``served_queues``, the queues from which workers take this task type.
-
-    Prefer the queue of the newest task of that type, and otherwise return the first.
-    """
     try:
         newest = [info.queue for info in client.list(type=type, limit=1, timeout=LOOKUP_TIMEOUT_S).tasks]
     except TqError:

@@ -157,9 +157,7 @@ def import_certificate_authority() -> ModuleType:
 
 
 def _check_name(option: str, name: str) -> None:
-    """Raise ``BadParameter`` for ``option`` if a certificate's name is empty or too long."""
     completion.check_name(option, name)
-    # The call above applies the general limit for names. Certificates have a limit of their own.
     if len(name) > NAME_CHARS_MAX:
         raise typer.BadParameter(
             f"the name has {len(name)} characters, but the maximum is {NAME_CHARS_MAX}", param_hint=option
@@ -167,7 +165,6 @@ def _check_name(option: str, name: str) -> None:
 
 
 def check_host(host: str) -> None:
-    """Raise ``BadParameter`` unless ``host`` is a host name or an IP address without a port."""
     from tq.config import parse_address
 
     try:
@@ -181,11 +178,9 @@ def check_host(host: str) -> None:
 
 
 def _write_key_pair(directory: Path, name: str, pair: KeyPair, replace: bool) -> None:
-    """Write a private key to NAME.key and its certificate to NAME.pem. Existing files are overwritten only with
-    ``replace``.
+    """Write NAME.key and NAME.pem, replacing each atomically.
 
-    Each file is replaced atomically. A running broker that reloads the files between the two writes keeps using its old
-    certificate.
+    A running broker that reloads the files between the two writes keeps using its old certificate.
     """
     files = {directory / f"{name}.key": (pair.key, 0o600), directory / f"{name}.pem": (pair.certificate, 0o644)}
     existing = [str(file) for file in files if file.exists()]
@@ -200,7 +195,6 @@ def _write_key_pair(directory: Path, name: str, pair: KeyPair, replace: bool) ->
 
 
 def _print_result(directory: Path, name: str, pair: KeyPair, output: Format) -> None:
-    """Print the paths of the new certificate and key files, and when the certificate expires."""
     if output is Format.TABLE:
         print_message(
             f"wrote {directory / name}.pem and {name}.key, valid until {times.format_timestamp(pair.expires_at)}"

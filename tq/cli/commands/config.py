@@ -142,7 +142,6 @@ def init(
 
 
 def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
-    """Write a configuration file for each node on this machine, and print the commands that start them."""
     from tq.cli.provisioning import node_files
     from tq.config import load
     from tq.system import RealRandom
@@ -173,7 +172,6 @@ def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
 
 
 def _parse_machine(text: str) -> Machine:
-    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
     from tq.cli.commands import certs
     from tq.cli.commands.config_init import Machine
 
@@ -201,10 +199,7 @@ def _init_machines(
     *,
     is_adding: bool,
 ) -> None:
-    """Write a directory of configuration files for each host, and print what the user should do next.
-
-    The arguments are the options of ``init``. An existing cluster or single node keeps its name.
-    """
+    """Write a directory for each host. An existing cluster or single node keeps its name."""
     from tq.cli.commands import certs, config_init
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
@@ -221,12 +216,10 @@ def _init_machines(
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
-    # The module that creates certificates is imported late, because it needs the optional `cryptography` package.
     authority = certs.import_certificate_authority()
     _check_unused(folder, names, is_adding=is_adding)
     now_s = get_env(context).now()
     try:
-        # Added nodes reuse the existing cluster's certificate authority, secret and admin key.
         if is_adding:
             shared = config_init.read_shared_config(folder, authority)
         else:
@@ -279,7 +272,6 @@ def _check_unused(folder: Path, names: list[str], *, is_adding: bool) -> None:
 
 
 def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list[str]) -> None:
-    """Tell the user how to start the newly configured nodes and add them to the existing cluster."""
     if len(existing_peers) == 1:
         print_message(
             f"{existing_peers[0].id} needs the same cluster.peers as the new nodes. Copy the list into its "
@@ -292,7 +284,6 @@ def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list
 
 
 def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
-    """Tell the user how to start a new cluster, whose nodes are either all on this machine or on other machines."""
     from tq.cli.commands import config_init
 
     if all(machine.is_loopback for machine in machines):
@@ -319,7 +310,6 @@ def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
 
 
 def _print_expansion_steps(machine: Machine, old_file: Path | None, new_file: Path, new_names: list[str]) -> None:
-    """Tell the user how to switch an existing single node to its new configuration, and add the other nodes."""
     assert machine.existing_config is not None
     node = machine.existing_config.config.node
     print_message(

@@ -191,7 +191,6 @@ def run(
 
 
 def _print_prefixed(source: str, line: str, *, is_coloured: bool) -> None:
-    """Print a line from a broker, the worker or another source, after the source's name."""
     prefix = f"{source:<6} |"
     colour = COLOURS.get(source, BROKER_COLOUR)
     echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
@@ -267,11 +266,7 @@ class EventReporter:
         self._events_this_second = 0  # This includes the events that were not printed.
 
     def add(self, event: TaskEvent) -> None:
-        """Process one task event, and print a line if it ends an attempt or a task.
-
-        Start times are stored so that the line can show the attempt's duration. Only ``LINES_PER_SECOND_MAX`` lines are
-        printed per second. Further events in that second are only counted.
-        """
+        """Print a line if the event ends an attempt or a task. Events beyond this second's limit are only counted."""
         if event.kind == "started":
             self._started_at[event.id] = event.time
             # Forget the oldest start time, to limit memory use.

@@ -79,18 +79,15 @@ def failures(
 
 
 def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    """Print a table row for each group of tasks that failed with the same error, or a note if there are none."""
     if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.
         groups = [
             {**group, "error": group["error"].rpartition(".")[2], "message": _mark_message(group)} for group in groups
         ]
-    # In a pipe, the table is printed even if it has no rows.
     if groups or not env.is_terminal():
         render.print_rows(
             env,
             Format.TABLE,
             groups,
-            # The columns for a pipe, followed by the columns for a terminal.
             PIPE_COLUMNS,
             WIDE_COLUMNS if wide else TERMINAL_COLUMNS,
             lines_max,

@@ -57,12 +57,10 @@ def history(
     if common.output is not Format.TABLE:
         render.print_record(env, common.output, render.to_json(activity))
         return
-    # The gauges, such as the number of pending tasks, are recorded only for the whole cluster.
     names = COUNTERS if queue is not None else (*COUNTERS, *GAUGES)
     chart_width = (
         min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
     )
-    # Each name is an attribute of `activity` that holds one value per time interval.
     rows = [_build_row(name, getattr(activity, name), chart_width) for name in names]
     if env.is_terminal():
         rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
@@ -108,14 +106,12 @@ def draw_sparkline(
 
 
 def _draw_bar(height: float | None, maximum: float) -> str:
-    """Return the character for one bar of a chart whose tallest bar is ``maximum``. None stands for missing data."""
     if height is None:
         return NO_DATA_CHAR
     return " " if height == 0 else BAR_CHARS[ceil(height * len(BAR_CHARS) / maximum) - 1]
 
 
 def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
-    """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``chart_width`` characters."""
     rows = [
         {
             "type": run_time.type,
@@ -132,8 +128,6 @@ def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
 
 
 def _print_operational_events(env: CliEnv, activity: History) -> None:
-    """Print the most recent operational events, such as leader changes and queue pauses."""
-    # Each mark is one event, and its `facts` are details such as the node or queue.
     rows = [
         {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
         for mark in activity.marks[-MARKS_SHOWN:]

@@ -125,7 +125,6 @@ def _print_jobs(env: CliEnv, operations: list[dict[str, Any]], lines_max: int | 
 
 
 def _build_row(job: dict[str, Any]) -> dict[str, Any]:
-    """Return a bulk operation's table row. Its state is ``running`` or the reason why it ended."""
     return {**job, "state": job["end"] or "running", "tasks": _format_filter(job["filter"])}
 
 
@@ -137,7 +136,6 @@ def _format_filter(task_filter: dict[str, Any]) -> str:
             text = times.format_timestamp(value)
         else:
             text = ",".join(value) if isinstance(value, list) else value
-        # Convert the field's name to the option's. Time options have their own names, and no option ends in `_prefix`.
         parts.append(f"{TIME_OPTION_NAMES.get(name, name.removesuffix('_prefix'))} {text}")
     return ", ".join(parts) or "all"
 

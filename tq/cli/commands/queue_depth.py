@@ -61,7 +61,6 @@ def depth(
 
 
 def _print_depths(env: CliEnv, queues: list[Any], lines_max: int | None) -> None:
-    """Print each queue's pending tasks by priority range, as a bar chart on a terminal or as rows in a pipe."""
     rows = [queue_to_json(queue) for queue in queues]
     for row, queue in zip(rows, queues, strict=True):
         row.update({priority_range: queue.pending.get(priority_range, 0) for priority_range in PRIORITY_RANGES})
@@ -80,11 +79,7 @@ LEGEND_CELLS = 22
 
 
 def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None) -> None:
-    """Print a table of queue depths, with a bar after each row that shows the queue's pending tasks by priority range.
-
-    The bars are omitted if the terminal is too narrow. Their legend goes in the header line if it fits, and otherwise
-    below the table. ``lines_max`` limits the height of the table.
-    """
+    """Print a table of queue depths with a bar after each row, or without bars if the terminal is too narrow."""
     from rich.cells import cell_len
 
     from tq.cli.output.table import Cell, Column, lay_out, shorten
@@ -138,7 +133,6 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
 
 
 def _print_table(env: CliEnv, layout: TableLayout, hidden_rows: int) -> None:
-    """Print a table without bars, and report the rows and columns that did not fit on the terminal."""
     for line in layout.lines:
         text = "".join(render.colourize(env, piece.text, None, bold=piece.style == "bold") for piece in line)
         render.print_styled(env, text.rstrip())

@@ -101,10 +101,7 @@ def resolve(
 
 
 def _print_divergences(env: CliEnv, client: Client, output: Format) -> None:
-    """List the durable tasks that are paused.
-
-    Tasks with the same mismatch or error share one row, which has their number and the ID of the oldest.
-    """
+    """List the paused durable tasks, with one row for all that have the same mismatch or error."""
     from tq.client.operations.durable_tasks import divergence_key
 
     rows: dict[tuple[str, ...], dict[str, Any]] = {}

@@ -96,11 +96,9 @@ def signal(
 
 
 def _build_task_to_start(client: Client, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
-    """Build the task for ``tq signal --start``, which the broker submits if no unfinished task has the unique key
-    ``key``.
+    """Return the ``TaskSpec`` for ``--start``, and a notice about its queue to print if the task is started.
 
-    Return the ``TaskSpec`` and a message to print if the task is started. The message may be empty. It tells the user
-    that another queue than the default was chosen, or that no worker will take the task.
+    The notice may be empty.
     """
     from tq.client.task_records import TaskSpec
 

@@ -52,7 +52,6 @@ def stats(
 
 
 def _print_stats(env: CliEnv, values: dict[str, Any], lines_max: int | None) -> None:
-    """Print a node's statistics. A terminal also gets units and a description of each value."""
     if not env.is_terminal():
         render.print_record(env, Format.TABLE, values)
         return

@@ -44,7 +44,6 @@ def stream(
         is_line_open = False  # Whether the text printed so far lacks a final newline.
         page: StreamPage | None = None
         while page is None or page.end is None:
-            # The first request starts at --after. Each later one continues after the previous page.
             page = client.streamed(task_id, after if page is None else page)
             for entry in page.entries:
                 is_marker = entry.kind != "part"  # A marker reports lost parts or a restarted step.
@@ -64,7 +63,6 @@ def stream(
 
 
 def _describe_marker(marker: Part) -> str:
-    """Describe a stream entry that has no data: either a gap in the partial results, or a restart of their sender."""
     if marker.kind == "gap":
         return "some partial results may have been lost"
     subject = "the task function" if marker.step_id is None else f"step {marker.step_id}"

@@ -140,13 +140,11 @@ class _Progress:
             )
 
     def end(self) -> None:
-        """End the progress line with a newline, if one was drawn."""
         if self._is_drawn:
             print_message("")
 
 
 def _print_report(env: CliEnv, tally: Tally) -> None:
-    """Print the totals of the simulation runs, the guarantees that were checked, the verdict, and how to repeat it."""
     from tq.sim.verify import CHECKS
 
     last_seed = tally.first_seed + max(0, tally.runs - 1)

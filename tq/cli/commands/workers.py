@@ -105,7 +105,6 @@ def drain(
 
 
 def _print_workers(env: CliEnv, worker_infos: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    """Print the table of workers, or a hint if there are none. A terminal gets only the hint, and no empty table."""
     rows = [_build_row(row) for row in worker_infos]
     if rows or not env.is_terminal():
         render.print_rows(

@@ -19,7 +19,6 @@ def format_flag(field: Field) -> str:
 
 
 def _build_parameter(field: Field) -> inspect.Parameter:
-    """Return the function parameter from which Typer creates the option for ``field``."""
     name = format_flag(field)[2:].replace("-", "_")
     if isinstance(field.form, Flag):
         annotation = Annotated[bool, typer.Option(format_flag(field), help=field.help)]

@@ -29,20 +29,12 @@ BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 @attrs.frozen
 class Payload:
-    """The bytes to send, and a warning if the task is likely to reject them."""
-
     data: bytes
     warning: str = ""
 
 
 def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input), and return it with an optional
-    warning.
-
-    The warning points out a likely mistake, such as invalid JSON. The payload is still returned, even if it is not
-    valid text. A task ``type`` that contains a dot is taken to be a Python task, which expects a JSON object of
-    arguments.
-    """
+    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input)."""
     data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
@@ -79,12 +71,10 @@ def read_json(text: str) -> bytes:
 
 
 def _is_python_task(type: str) -> bool:
-    """Return whether a task type looks like that of an ``@app.task`` function, which is named ``module.function``."""
     return "." in type
 
 
 def _read_bytes(text: str) -> bytes:
-    """Return the bytes of standard input for ``-``, of a file for ``@FILE``, and otherwise of ``text`` itself."""
     if text == "@":
         fail("a file name must follow @, as in --payload @month.json", EXIT_USAGE)
     if text != "-" and not text.startswith("@"):

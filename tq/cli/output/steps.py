@@ -46,11 +46,7 @@ def print_steps(env: CliEnv, steps: list[Any], ended_at: float | None) -> None:
 
 
 def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
-    """Return the table row for one entry in a durable task's step history.
-
-    The result column shows the return value or the error. For a sleep or wait that is still in progress, ``ended_at``
-    lies in the future, so the column shows when it will end.
-    """
+    """Return a step's table row. For a sleep or wait that is still in progress, ``ended_at`` lies in the future."""
     result = (
         render.format_short_error(step.error)
         if step.error

@@ -46,12 +46,7 @@ class TableLayout:
 
 
 def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: int) -> TableLayout:
-    """Lay out a table for a terminal that is ``width`` characters wide. Return its lines and the titles of hidden
-    columns.
-
-    Columns that are empty in every row are omitted. If the table is too wide even with its text shortened, columns are
-    hidden from the right. The first column is always shown in full.
-    """
+    """Lay out a table for a terminal that is ``width`` characters wide. Columns that are always empty are omitted."""
     non_empty = [index for index in range(len(columns)) if index == 0 or any(row[index].text for row in rows)]
     full_widths = {
         index: max([cell_len(columns[index].title), *(cell_len(row[index].text) for row in rows)])
@@ -73,8 +68,7 @@ def _fit_widths(
 ) -> dict[int, int] | None:
     """Return column widths that fit, narrowing the widest column first, or None if the columns cannot fit.
 
-    ``visible`` holds the indexes of the columns to show, and ``full_widths`` their widths without shortening. The first
-    column is never narrowed, and no column becomes narrower than its title or ``TEXT_CELLS_MIN``.
+    ``visible`` holds the indexes of the columns to show, and ``full_widths`` their widths without shortening.
     """
     widths = {index: full_widths[index] for index in visible}
     excess = sum(widths.values()) + GAP * (len(visible) - 1) - width
@@ -91,7 +85,6 @@ def _fit_widths(
 def _build_line(
     columns: Sequence[Column], visible: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]
 ) -> list[Cell]:
-    """Return one table line with each cell shortened and padded to its width. ``visible`` holds the column indexes."""
     line: list[Cell] = []
     for index, cell in zip(visible, cells, strict=True):
         text = shorten(cell.text, widths[index], at_front=columns[index].keeps_end)
@@ -102,10 +95,7 @@ def _build_line(
 
 
 def shorten(text: str, cells: int, *, at_front: bool = False) -> str:
-    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened.
-
-    The end of the text is removed, or with ``at_front`` its beginning.
-    """
+    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened."""
     line = text.replace("\n", " ").replace("\t", " ")
     if cell_len(line) <= cells:
         return line

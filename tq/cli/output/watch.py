@@ -66,7 +66,6 @@ def _print_refresh(
     print_table: Callable[[T, int | None], None],
     is_first: bool,
 ) -> None:
-    """Print one ``--watch`` update: a JSON line, a YAML document, a redrawn screen, or a table after an empty line."""
     if output is Format.JSON:
         render.print_json_line(to_json(result))
     elif output is Format.YAML:
