@@ -72,7 +72,6 @@ class ClientPool:
     def __init__(self, create_client: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
         self._create_client = create_client
         self._clock = clock
-        # Runs one background task for each client, which keeps that client open.
         self._tasks = tasks
         self._entries: dict[PoolKey, PooledClient] = {}
 
@@ -119,7 +118,6 @@ class ClientPool:
             entry.last_used_s = self._clock.monotonic_s()
 
     async def _hold_open(self, entry: PooledClient) -> None:
-        """Keep a client open in a background task until the pool evicts it."""
         async with entry.client:
             entry.opened.set()
             await entry.closing.wait()
@@ -139,7 +137,6 @@ class ClientPool:
             )
 
     def _evict(self, pool_key: PoolKey, entry: PooledClient) -> None:
-        """Remove a client from the pool, unless it was already replaced, and have its background task close it."""
         if self._entries.get(pool_key) is entry:
             del self._entries[pool_key]
             entry.closing.set()

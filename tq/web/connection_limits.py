@@ -38,7 +38,6 @@ class LimitedHttpProtocol(H11Protocol):
         self._idle_connections = idle_connections
 
     def connection_made(self, transport: Any) -> None:
-        """Start the request timeout. If too many connections have not sent a request yet, abort the oldest of them."""
         super().connection_made(transport)
         # The limit is the one that a broker applies to connections that have not completed their handshake.
         if len(self._new_connections) >= limits.HANDSHAKES_MAX:
@@ -62,7 +61,6 @@ class LimitedHttpProtocol(H11Protocol):
             self._new_connections.pop(self, None)
 
     def on_response_complete(self) -> None:
-        """Count the connection as idle until its next request. If too many are idle, close the oldest of them."""
         super().on_response_complete()
         # The next request has already started if Uvicorn has set no keep-alive timer, or has bytes left to parse.
         unparsed_bytes, _is_closed = self.conn.trailing_data

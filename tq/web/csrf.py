@@ -26,8 +26,6 @@ SAME_ORIGIN_FETCH_SITES: Final = ("same-origin", "none")
 
 
 class CsrfGuard:
-    """Checks the ``Host`` and ``Origin`` headers of requests against the allowed names."""
-
     def __init__(self, hosts: Collection[str], origins: Collection[str] = (), port: int | None = None) -> None:
         """Configure the allowed hosts and origins.
 
@@ -67,11 +65,7 @@ class CsrfGuard:
     def is_same_origin(self, headers: Mapping[str, str]) -> bool:
         """Return whether the request comes from one of this server's pages, or not from a browser.
 
-        The browser's ``Sec-Fetch-Site`` header decides if it is present. A request with neither that header nor
-        ``Origin`` does not come from a browser.
-
-        Otherwise ``Origin`` must match ``Host`` or ``X-Forwarded-Host``. A proxy may have rewritten both, so an origin
-        whose host name the operator has listed is accepted too.
+        A request with neither ``Sec-Fetch-Site`` nor ``Origin`` does not come from a browser.
         """
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:
@@ -92,19 +86,16 @@ class CsrfGuard:
         return origin_name in self._hosts
 
     def _is_allowed_host(self, host: str) -> bool:
-        """Return whether a ``Host`` header is safe from DNS rebinding: an IP address, localhost or a listed name.
-
-        A server with listed names may be behind a proxy that rewrites the header, so it also accepts a name without a
-        dot.
-        """
+        """Return whether a ``Host`` header is safe from DNS rebinding: an IP address, localhost or a listed name."""
         name, _port = _split_host_port(f"//{host.strip()}")
         try:
             ipaddress.ip_address(name.partition("%")[0])
         except ValueError:
             if name.rstrip(".") in {"localhost", *self._hosts}:
                 return True
-            # By default, nginx sends the name of its upstream block, such as "backend". That is safe to accept, because
-            # an attacker cannot register a domain name without a dot.
+            # A server with listed names may be behind a proxy, and by default nginx sends the name of its upstream
+            # block, such as "backend". That is safe to accept, because an attacker cannot register a domain name
+            # without a dot.
             return bool(self._hosts) and re.fullmatch(r"[\w-]+", name) is not None
         return True
 

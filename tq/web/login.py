@@ -18,14 +18,8 @@ COOKIE_PREFIX: Final = "tq_"
 
 
 class LoginCookies:
-    """The cookies in which browsers store their login tokens for this cluster's web UI."""
-
     def __init__(self, clock: Clock, path: str, cluster_id_prefix: str | None = None) -> None:
-        """Prepare the cookies for the web UI at the URL path ``path``.
-
-        A browser may hold login cookies for several clusters on one host. Each login token contains the start of its
-        cluster's ID, so ``cluster_id_prefix`` selects the right cookie. If it is None, the first login supplies it.
-        """
+        """``path`` is the web UI's URL path. If ``cluster_id_prefix`` is None, the first login supplies it."""
         self._clock = clock
         self._path = path
         self._cluster_id_prefix = cluster_id_prefix
@@ -34,7 +28,6 @@ class LoginCookies:
         """Store a login token in the browser. With ``is_secure``, the browser sends it only over HTTPS."""
         login = logins.parse(token)
         assert login is not None, "the broker returned a login token that cannot be parsed"
-        # Remember which cluster this is, to find its cookie among those of other clusters on the same host.
         self._cluster_id_prefix = login.cluster
         response.set_cookie(
             COOKIE_PREFIX + login.cluster,
@@ -49,8 +42,7 @@ class LoginCookies:
     def find_login(self, cookies: Mapping[str, str]) -> str | None:
         """Return the unexpired login token for this cluster from a request's cookies, or None.
 
-        A browser can hold login cookies for several clusters. If this server has not learned its cluster's ID yet, the
-        token that expires last is returned.
+        If this server has not learned its cluster's ID yet, the token that expires last is returned.
         """
         now_ms = self._clock.wall_ms()
         candidates = [
@@ -66,7 +58,6 @@ class LoginCookies:
         return max(valid, key=lambda login: login.expires_ms).text if valid else None
 
     def delete_cookie(self, cookies: Mapping[str, str], response: Response) -> None:
-        """Make the browser delete this cluster's login cookie, and keep the cookies of other clusters."""
         token = self.find_login(cookies)
         if token is not None:
             cookie_name = next(name for name, value in cookies.items() if value == token)

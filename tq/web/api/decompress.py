@@ -50,11 +50,6 @@ async def read_body(request: Request) -> bytes:
 
 
 async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable[[], object]) -> bytes:
-    """Read and decompress a request body within the memory budget that all uploads share.
-
-    A large upload pauses until the budget has room for it. The budget calls ``abort`` if this upload stalls while
-    others are waiting.
-    """
     encoding = request.headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("identity", *ZLIB_WBITS):
         raise WrongMediaType(
@@ -71,7 +66,6 @@ async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable
                     raise PayloadTooLarge.of("body", size, BODY_BYTES_MAX)
                 chunks.append(chunk)
             if size > SMALL_BYTES:
-                # The budget returns an event only if this upload must pause until memory is free.
                 resume_event = uploads.record_progress(request, size, BODY_BYTES_MAX, abort)
                 if resume_event is not None:
                     await resume_event.wait()

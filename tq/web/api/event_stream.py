@@ -57,8 +57,6 @@ class Feed:
                     is_started = True
                     task_status.started()
                     async for event in events:
-                        # ``events.complete`` becomes False once the broker reports that the subscription has missed
-                        # events.
                         self.add(event, is_complete=events.complete)
         except TqError as error:
             self.error = error
@@ -96,11 +94,8 @@ class FeedRegistry:
     async def open(self, feed_key: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
         """Subscribe to cluster events, and return them encoded as server-sent events.
 
-        The stream starts after the position ``after``, or with the next new event if ``after`` is None.
-
-        A feed is one broker subscription with a buffer of recent events. Callers with the same ``feed_key`` share a
-        feed if its buffer reaches back to ``after``. Otherwise a new feed is started, which later callers can share
-        only if ``after`` is None. Raises TqError if the broker rejects the subscription.
+        The stream starts after the position ``after``, or with the next new event if ``after`` is None. A new feed is
+        shared with later callers only in the latter case. Raises TqError if the broker rejects the subscription.
         """
         feed = self._shared.get(feed_key)
         if feed is None or feed.error is not None or (after is not None and not feed.can_resume_after(after)):
@@ -121,7 +116,6 @@ class FeedRegistry:
     async def _run(
         self, feed: Feed, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
-        """Run a feed until it ends, and then stop offering it to new readers."""
         await feed.run(self._clients, feed_key, after, task_status=task_status)
         if self._shared.get(feed_key) is feed:
             del self._shared[feed_key]
@@ -138,7 +132,6 @@ class FeedRegistry:
                 # The feed can advance during every yield, so each iteration checks the buffer's position again.
                 oldest_index = feed.total_count - len(feed.buffer)
                 if next_index < feed.total_count:
-                    # ``gap_index`` is the first event after the broker itself reported lost events.
                     has_lost_events = next_index < oldest_index or next_index == feed.gap_index
                     next_index = max(next_index, oldest_index)
                     event = feed.buffer[next_index - oldest_index]
@@ -172,5 +165,4 @@ def encode_event(event: TaskEvent) -> bytes:
 
 def encode_error_event(error: TqError) -> bytes:
     """Encode the ``error`` event that ends a failed stream."""
-    # ``build_problem`` returns the HTTP status and the JSON error document. Only the document is sent.
     return b"event: error\ndata: %s\n\n" % dumps(build_problem(error)[1])

@@ -65,7 +65,6 @@ class Operation:
                 validators.update(validator)
             else:
                 validators[parameter.name] = validator
-        # A parameter is required if it has no default.
         required = [p.name for p in parameters if p.default is REQUIRED and p.name in validators]
         # The class is frozen, so ordinary assignment would fail.
         object.__setattr__(self, "validators", validators)
@@ -103,7 +102,6 @@ class Operation:
         )
 
     def get_body_parameters(self) -> dict[str, Validator]:
-        """Return the validators of the parameters in the JSON body, which are all that are not in the path."""
         return (
             {name: validator for name, validator in self.validators.items() if name not in self.path_parameters}
             if self.has_json_body
@@ -120,9 +118,7 @@ class Operation:
     ) -> dict[str, Any]:
         """Validate a request's path, query and body, and return the handler's keyword arguments. Raises InvalidRequest.
 
-        ``document`` is the decoded JSON body, or None if the request has no body. A name that contains a slash is sent
-        in the query, with ``NAME_PLACEHOLDER`` in the path. A handler parameter called ``body`` receives the whole
-        document.
+        ``document`` is the decoded JSON body, or None if the request has no body.
         """
         query = dict(query)
         if path.get("name") == NAME_PLACEHOLDER:
@@ -151,7 +147,6 @@ class Operation:
         # Many HTTP clients send an empty object with every request that can have a body.
         elif document is not None and (document != {} or self.method == "GET"):
             raise InvalidRequest("this endpoint takes no request body. Send the request without one")
-        # Some parameters, such as a list's filters, reach the handler together as one dictionary.
         return self.group_arguments(arguments)
 
     def parse_form(self, form: Mapping[str, Sequence[str]]) -> dict[str, Any]:
@@ -160,10 +155,7 @@ class Operation:
         return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in form.items()})
 
     def group_arguments(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Collect the arguments that the handler receives together, such as a list's filters, into one dictionary each.
-
-        Raises InvalidRequest if a required group is empty.
-        """
+        """Collect the arguments of each ``ParameterGroup``. Raises InvalidRequest if a required group is empty."""
         for group, validators in self.groups.items():
             members = arguments[group] = {name: arguments.pop(name) for name in validators if name in arguments}
             if validators.is_required and not members:

@@ -131,7 +131,6 @@ async def claim_tasks(
 
 
 def _convert_grant(grant: Grant) -> Granted:
-    """Convert a task that was leased to a worker into the flat record that the API returns."""
     return Granted(
         grant.id,
         grant.type,
@@ -166,10 +165,7 @@ def _build_outcome(
     retry_after: float | None = None,
     delay: float = 0,
 ) -> OutcomeItem:
-    """Convert a task outcome that an HTTP or gRPC worker has reported to the item that is sent to the broker.
-
-    ``id`` and the fencing token ``fence`` identify the lease. ``outcome`` determines which other arguments apply.
-    """
+    """Convert the outcome that a worker has reported. ``outcome`` determines which other arguments apply."""
     lease = (id, int(fence))
     match outcome:
         case "completed":

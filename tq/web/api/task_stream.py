@@ -73,7 +73,6 @@ async def stream_events(stream: PartStream, clients: ClientPool, key: str | None
 
 
 def _encode_page(page: StreamPage) -> Iterator[bytes]:
-    """Yield a page of partial results and markers as server-sent events, and an ``end`` event if the task finished."""
     for entry in page.entries:
         document: dict[str, object] = {} if entry.step_id is None else {"step_id": entry.step_id}
         if entry.kind == "part":

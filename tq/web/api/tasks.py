@@ -85,7 +85,6 @@ def _build_spec(
     debounce: Debounce | None = None,
     **fields: Any,
 ) -> TaskSpec:
-    """Build a task spec from the validated fields of a submission."""
     if payload is not None:
         body, default_content_type = encode_json(payload), JSON
     else:
@@ -224,7 +223,6 @@ class IdempotencyKeyReused(Conflict):
 
 
 def _set_idempotency_key(spec: TaskSpec, key: str | None) -> TaskSpec:
-    """Return the spec with ``key`` as its idempotency key, unless it has one of its own."""
     return spec if key is None or spec.idempotency_key is not None else attrs.evolve(spec, idempotency_key=key)
 
 

@@ -52,8 +52,7 @@ def build_line(name: str, values: Values, y_max: float, positions: Sequence[floa
             # SVG's y-axis points down. A margin of one unit at the top and bottom keeps the line from being clipped.
             y = HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1
             segments[-1].append((f"{position * WIDTH / 100:.0f}", f"{y:.1f}"))
-    # Build three SVG paths: the line, the filled area below it, and a dot for each value that has no neighbour. In a
-    # path, "M" moves to a point, "L" draws a line, "Z" closes the shape, and "h0" draws a line of length 0 (a dot).
+    # In an SVG path, "M" moves to a point, "L" draws a line, "Z" closes the shape, and "h0" draws a dot.
     path = area = dots = ""
     for points in filter(None, segments):
         outline = "M" + "L".join(f"{x} {y}" for x, y in points)
@@ -124,11 +123,9 @@ class Chart:
 
 
 def trim_history(history: History) -> History:
-    """Return the cluster's activity history without the intervals that a sparkline should not show.
+    """Return the history without its last interval, which is incomplete, and without leading intervals that lack data.
 
-    The last interval is removed because it is incomplete. Leading intervals without data, as after a broker has
-    started, are removed too. Enough of them are kept to reach ``STEPS_MIN`` intervals, so that a new cluster's
-    sparkline still has a useful width.
+    Enough of those are kept to reach ``STEPS_MIN``, so that a new cluster's sparkline still has a useful width.
     """
     first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))
@@ -196,7 +193,6 @@ def _build_duration_axis(longest_s: float) -> _YAxis:
     longest_s = max(longest_s, DURATION_AXIS_S_MIN)
     unit, unit_s = next((unit, unit_s) for unit, unit_s in DURATION_UNITS if longest_s >= unit_s)
     top = round_up(longest_s / unit_s)
-    # The axis has a label at its top and another halfway up. "\xa0" is a non-breaking space.
     return _YAxis(top * unit_s, (f"{top:g}\xa0{unit}", f"{top / 2:g}\xa0{unit}"), format_measured_duration)
 
 
@@ -205,10 +201,8 @@ def _build_chart(
 ) -> Chart:
     """Plot ``series``, whose values belong to the Unix timestamps ``times``, from ``since`` until the history ends."""
     duration_s = max(history.step, _get_end(history) - since)
-    # Each position is a percentage of the chart's width.
     positions = [100 * (at - since) / duration_s for at in times]
     lines = [build_line(name, values, y_axis.maximum, positions) for name, values in series.items()]
-    # Each point describes the values of all lines at one time, as text.
     points = [
         Point(x, at, ", ".join(f"{line.label} {y_axis.format_value(line.values[index])}" for line in lines))
         if any(line.values[index] is not None for line in lines)
@@ -262,11 +256,7 @@ def round_up(value: float) -> float:
 
 
 def build_time_ticks(since: float, duration_s: float) -> list[TimeTick]:
-    """Return up to ``TIME_TICKS_MAX`` evenly spaced ticks, omitting those whose label would be clipped at an edge.
-
-    The time axis starts at the Unix time ``since``. A tick's position ``x`` is a percentage of the chart's width.
-    """
-    # Use the shortest round interval that does not produce too many ticks.
+    """Return up to ``TIME_TICKS_MAX`` ticks from the Unix time ``since``, except those that an edge would clip."""
     step = next(
         (step for step in TIME_TICK_INTERVALS_S if duration_s / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1]
     )
@@ -287,5 +277,4 @@ def build_sparkline(values: Values) -> Line:
     # A sparkline is narrow, so average neighbouring values until it has at most half as many points as a full chart.
     points = downsample(values, max(1, math.ceil(len(values) / (POINTS_MAX // 2))))
     y_max = max([value for value in points if value is not None], default=0.0) or 1.0
-    # If every value is zero or missing, return a line with empty SVG paths.
     return build_line("", points, y_max) if any(points) else Line("", "", "", "", points)

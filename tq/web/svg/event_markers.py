@@ -40,11 +40,7 @@ class EventMarker:
 
 
 def build_markers(marks: Sequence[Mark], since: float, duration_s: float) -> list[EventMarker]:
-    """Return the markers for a chart that starts at the Unix timestamp ``since``. ``marks`` must be in time order.
-
-    Events that are close together share one marker. A marker gets a caption if that fits to its left or right.
-    Positions and widths are percentages of the chart's width.
-    """
+    """Return the markers for a chart that starts at the Unix timestamp ``since``. ``marks`` must be in time order."""
     groups: list[tuple[float, list[Mark]]] = []
     for mark in marks:
         x = 100 * (mark.at - since) / duration_s
@@ -71,7 +67,6 @@ def build_markers(marks: Sequence[Mark], since: float, duration_s: float) -> lis
 
 
 def _describe_events(events: Sequence[Mark], limit: int) -> str:
-    """Describe the first ``limit`` events, and count the others."""
     text = ", ".join(map(describe_mark, events[:limit]))
     return text if len(events) <= limit else f"{text} and {len(events) - limit} more"
 

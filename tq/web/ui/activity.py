@@ -23,7 +23,6 @@ class TimeRange:
 
     @property
     def needs_day_history(self) -> bool:
-        """Whether the range is longer than an hour, so that its chart needs the statistics of the last day."""
         return self.length_s > HOUR_S
 
 
@@ -80,7 +79,6 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
     metric = query["metric"] if query.get("metric") in METRICS else DEFAULT_METRIC
     chosen_range = next((option for option in TIME_RANGES if option.name == query.get("range")), None)
     time_range = chosen_range or _choose_default_range(history)
-    # The history has percentiles of the tasks' timings for several periods. Select those for the chosen range.
     totals = () if history is None else history.timing_totals
     timings = next((total for total in totals if total.length == time_range.length_s), None)
     chart = None
@@ -91,7 +89,6 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
     return Activity(
         metric,
         time_range,
-        # The links of the two selectors. Each has a label, a query string, and whether it is selected.
         [Choice(label, urlencode({**query, "metric": name}), name == metric) for name, label in METRICS.items()],
         [
             Choice(range_option.label, urlencode({**query, "range": range_option.name}), range_option is time_range)
@@ -103,11 +100,7 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
 
 
 def _choose_default_range(history: History | None) -> TimeRange:
-    """Return the time range that the chart shows if the user has not chosen one.
-
-    That is normally the last hour. If the cluster has recorded less than an hour, it is the shortest range that holds
-    all the data.
-    """
+    """Return the last hour, or the shortest range that holds all the data if the cluster has recorded less."""
     # `submitted` has one count per interval of `step` seconds. The count is None for an interval without data.
     recorded_s = HOUR_S if history is None else history.step * sum(count is not None for count in history.submitted)
     return next(option for option in TIME_RANGES if option.length_s >= min(recorded_s, HOUR_S))

@@ -40,7 +40,6 @@ PROBLEMS_SHOWN: Final = 3
 
 
 async def show_overview(page: PageRequest) -> Response:
-    """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
     query = page.request.query_params
     is_day = activity.needs_day_history(query)
     # These run concurrently, because each waits for a leader that may be unavailable.
@@ -77,7 +76,6 @@ async def show_overview(page: PageRequest) -> Response:
 
 
 async def show_queues(page: PageRequest) -> Response:
-    """Render one page of the queues whose names contain the ``name`` parameter, longest wait first."""
     client = page.context.client
     all_queues, workers, history = await gather(
         client.queues,
@@ -125,7 +123,6 @@ async def show_queue(page: PageRequest) -> Response:
 
 
 async def show_schedules(page: PageRequest) -> Response:
-    """Render one page of the schedules. It starts at the schedule ``name``, or after the schedule ``after``."""
     query = page.request.query_params
     return page.render(
         "crons.html",
@@ -154,10 +151,6 @@ async def show_workers(page: PageRequest) -> Response:
 
 
 async def show_cluster(page: PageRequest) -> Response:
-    """Render the cluster page, with the nodes, their problems, and the new nodes that are waiting to be added.
-
-    The template's ``source`` is the cluster name and the responding node, which the page header shows.
-    """
     status = cast(ClusterStatus, await page.context.client.cluster_status())
     problems = list_problems(status, (), ())
     return page.render(
@@ -227,12 +220,10 @@ def _filter_marks(history: History, status: ClusterStatus | None, queue: str | N
 
 
 def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
-    """Sort queues by the age of their oldest pending task, longest wait first, and then by name."""
     return sorted(unsorted, key=lambda queue: (-queue.longest_wait if queue.pending_total else 0.0, queue.name))
 
 
 def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
-    """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     if is_embedded_queue(status):
         return format_headline(status)
     for problem in problems:

@@ -50,13 +50,7 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for the list of durable tasks.
 
-    For each waiting task, the broker's explanation (``facts``) is fetched to show what the task is waiting for. The
-    first page also summarizes divergences: tasks that are paused because their code no longer matches their step
-    history.
-
-    Raises:
-        InvalidRequest: A filter or the cursor is invalid.
-        Unsupported: The brokers are too old to list durable tasks.
+    Raises InvalidRequest for an invalid filter or cursor, and Unsupported if the brokers are too old to list them.
     """
     list_tasks = partial(client.durable_tasks, status, queue=queue, type=type, limit=TASKS_SHOWN, cursor=cursor)
     # The page is still useful without counts, which take a full scan. Paused tasks are then listed immediately.
@@ -76,10 +70,9 @@ async def load_page(
 
 
 async def count_same_divergence(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
-    """Count the durable tasks that are paused by the same mismatch between code and step history as this task.
+    """Return how many paused tasks have this task's divergence, and whether that is only a lower bound.
 
-    Return the count, which includes this task, and whether it is only a lower bound. The count is 0 if the task is not
-    paused.
+    The count includes this task, and is 0 if it is not paused.
     """
     if task.divergence is None:
         return 0, False
@@ -89,7 +82,6 @@ async def count_same_divergence(client: AsyncClient, task: TaskInfo) -> tuple[in
 
 
 def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:
-    """Group paused durable tasks whose code differs from their step history in the same way, largest group first."""
     groups: dict[tuple[str, ...], list[TaskInfo]] = {}
     for task in tasks:
         groups.setdefault(divergence_key(task), []).append(task)
@@ -97,7 +89,6 @@ def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:
 
 
 async def _load_divergences(client: AsyncClient, queue: str | None, type: str | None) -> Divergences:
-    """Fetch up to ``PAUSED_EXAMINED_MAX`` paused durable tasks, grouped by how their code and step history differ."""
     page = await client.durable_tasks(DurableStatus.PAUSED, queue=queue, type=type, limit=PAUSED_EXAMINED_MAX)
     return Divergences(group_by_divergence(page.tasks), page.cursor is not None)
 

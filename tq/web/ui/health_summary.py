@@ -51,12 +51,7 @@ class HealthSummary:
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
-    """Return the overview page's headline about the cluster's health, with details and a severity.
-
-    The severity is ``well`` without problems, ``later`` if all problems can wait, and ``now`` if one is urgent. Among
-    urgent problems, an outage is reported first, and then nodes that are down. Other problems are only counted,
-    because the page lists them.
-    """
+    """Return the headline. Problems other than outages and down nodes are only counted, because the page lists them."""
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
     activity = _describe_activity(overview, metrics)
@@ -81,7 +76,6 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
 
 
 def describe_fault_tolerance(failures: int) -> str:
-    """Return a sentence that states how many node failures the cluster tolerates."""
     return f"Tolerates {pluralize(failures, 'node failure')}." if failures else "Cannot tolerate a node failure."
 
 
@@ -115,7 +109,6 @@ def capitalize_first(text: str) -> str:
 
 
 def _describe_activity(overview: Overview, metrics: Metrics) -> str:
-    """Describe the throughput and the backlog of a cluster that is available."""
     # This names the queue with the oldest pending task. It is empty if no unpaused queue has any.
     if metrics.oldest_queue:
         backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
@@ -129,7 +122,6 @@ def _describe_activity(overview: Overview, metrics: Metrics) -> str:
 
 
 def _format_throughput(rate: float) -> str:
-    """Format a rate of tasks per second, as tasks per minute if it is low."""
     if rate >= PER_SECOND_RATE_MIN:
         return f"{rate:,.{0 if rate >= 10 else 1}f} tasks/s"
     return f"{rate * 60:.0f} task{'' if round(rate * 60) == 1 else 's'}/min"
@@ -195,7 +187,6 @@ def compute_metrics(overview: Overview) -> Metrics:
         )
     completed = _sum_recent(history.completed, RATE_INTERVALS)
     submitted = _sum_recent(history.submitted, RATE_INTERVALS)
-    # The sparklines omit the incomplete last interval, and leading intervals without data.
     trimmed = trim_history(history)
     # `step` is the length of one interval, in seconds.
     window_s = history.step * RATE_INTERVALS
@@ -239,11 +230,7 @@ def _compute_failed_percent(history: History) -> float | None:
 
 
 def _describe_trend(history: History, pending: int) -> str:
-    """Describe how the number of pending tasks is changing, or return an empty string if there is too little data.
-
-    The backlog counts as shrinking or growing only if it has changed by more than the fraction ``TREND_CHANGE_MIN`` in
-    five minutes, and has moved in the same direction in the last minute. Otherwise it is steady.
-    """
+    """Describe how the number of pending tasks is changing, or return an empty string if there is too little data."""
     if not pending:
         return "no backlog"
     if len(history.waiting) <= TREND_INTERVALS or pending < TREND_TASKS_MIN:

@@ -78,12 +78,7 @@ class PromiseForm:
 
 
 def build_form(task: TaskInfo) -> PromiseForm | None:
-    """Return the web form in which a user completes a promise, such as an approval.
-
-    The form's text is the ``question`` in the promise's payload, and its fields follow the JSON Schema of the expected
-    result. Returns None if the task is not a promise that is waiting to be completed.
-    """
-    # A promise has the reason ``UNANSWERED`` for as long as it has no result.
+    """Return the form that completes a promise, or None if the task is not a promise that is waiting for its result."""
     if task.reason != UNANSWERED:
         return None
     try:
