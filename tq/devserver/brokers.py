@@ -33,8 +33,6 @@ LEADER: Final = "leader"
 
 @attrs.frozen
 class NodeAddresses:
-    """A broker's name and its addresses for clients, metrics, peers (in a cluster) and the web UI."""
-
     listen: str
     metrics: str
     peer: str = ""
@@ -132,11 +130,7 @@ class PortReservations:
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _reserve(self, port: int) -> bool:
-        """Reserve a port against other ``tq dev`` processes, and return False if one of them has already reserved it.
-
-        The reservation is a socket bound to the same port on ``RESERVATION_HOST``. That address differs from the
-        broker's, so the broker can still listen on the port.
-        """
+        """Reserve a port, and return False if another ``tq dev`` has already reserved it."""
         holder = socket.socket()
         self._sockets.append(holder)
         try:
@@ -173,7 +167,6 @@ class DevBrokers:
         }
 
     def _on_node_exit(self, process: Subprocess, description: str) -> None:
-        """Print that a cluster node has exited, and how to restart it. The other nodes keep running."""
         self._print_line("dev", f"{process.name} {description}. Restart it with `tq dev --start {process.name}`.")
 
     async def start(self, nursery: trio.Nursery, shutdown_requested: trio.Event) -> bool:
@@ -252,12 +245,10 @@ def broker_command(addresses: NodeAddresses, directory: Path, log_level: str, *,
 
 
 def broker_environ(environ: Mapping[str, str], addresses: NodeAddresses, *, is_cluster: bool = False) -> dict[str, str]:
-    """Return the environment variables for a broker of ``tq dev``, which carry the settings that have no command-line
-    flag.
+    """Return a broker's environment, which carries the settings that have no command-line flag.
 
-    The user's variables are inherited, and can override the minimum free disk space. The metrics and web UI addresses
-    always come from ``addresses``. In a cluster, the user's node and cluster settings are dropped, because each node
-    gets those from its own configuration file. A single broker always creates its own cluster.
+    In a cluster, the user's node and cluster settings are dropped, because each node gets those from its own
+    configuration file. A single broker always creates its own cluster.
     """
     dropped = ("TQ_NODE__", "TQ_CLUSTER__") if is_cluster else ("TQ_CLUSTER__JOIN", "TQ_CLUSTER__BOOTSTRAP")
     inherited = {name: value for name, value in environ.items() if not name.startswith(dropped)}

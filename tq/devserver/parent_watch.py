@@ -21,10 +21,7 @@ TEMPORARY_DIRECTORY_VARIABLE = "TQ_DEV_TEMPORARY"
 
 
 def bootstrap_code(pipe_fd: int) -> str:
-    """Return code for ``python -c`` that watches the pipe and then runs the ``tq`` command.
-
-    ``pipe_fd`` is the read end of a pipe that closes when ``tq dev`` exits. The subprocess then terminates too.
-    """
+    """Return code for ``python -c`` that watches the pipe and then runs the ``tq`` command."""
     return (
         f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe_fd}); "
         "from tq.cli.main import main; main()"
@@ -32,7 +29,6 @@ def bootstrap_code(pipe_fd: int) -> str:
 
 
 def watch_parent(pipe_fd: int) -> None:
-    """Start a thread that terminates this process when the pipe closes."""
     threading.Thread(target=_terminate_on_parent_exit, args=(pipe_fd,), name="tq-dev-parent", daemon=True).start()
 
 

@@ -113,9 +113,6 @@ class Subprocess:
             self._on_unexpected_exit(self, f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
 
     async def _forward_output(self, process: trio.Process) -> None:
-        """Print each line of the process's output under its name, until the output closes. Very long lines are
-        split.
-        """
         assert process.stdout is not None
         partial_line = b""
         async with process.stdout:
