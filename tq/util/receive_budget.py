@@ -96,10 +96,7 @@ class ReceiveBudget:
         return sum(self._sizes)
 
     def next_read_size(self, sender: Hashable) -> int:
-        """Return how many bytes to read from the sender next.
-
-        While the budget is exhausted, a new message is read only far enough to learn its size.
-        """
+        """Return how many bytes to read from the sender next."""
         is_full = self.size >= self._limit and sender not in self._uploads
         return PEEK_BYTES if is_full else limits.SOCKET_READ_BYTES
 
@@ -108,9 +105,8 @@ class ReceiveBudget:
     ) -> Event | None:
         """Record that ``received_bytes`` of a message of ``total_bytes`` have arrived from ``sender``.
 
-        The bytes are charged to the memory budget that all partly received messages share. If the budget allows another
-        socket read, that read is charged in advance and the result is None. Otherwise, the result is an event that the
-        caller must wait for before reading more. ``abort`` is called if the upload has to be cancelled.
+        Return None if the budget allows another read, and otherwise an event that the caller must wait for before
+        reading more. ``abort`` is called if the upload stalls.
         """
         now_s = self._now_s()
         upload = self._uploads.get(sender)
@@ -121,14 +117,12 @@ class ReceiveBudget:
         if upload is None:
             upload = self._uploads[sender] = Upload(total_bytes > LARGE_BYTES, now_s, abort)
         upload.received_bytes = received_bytes
-        # Only a substantial amount of data counts as progress, so that a very slow sender is treated as stalled.
         if received_bytes - upload.progress_bytes >= STALLED_BYTES:
             upload.progress_bytes, upload.progress_s = received_bytes, now_s
         self._charge(upload, received_bytes)
         if self._can_continue(sender, upload):
             self._charge(upload, received_bytes + limits.SOCKET_READ_BYTES)
             return None
-        # Pause the upload. `_has_waiters` wakes `watch`, which frees memory by disconnecting stalled senders.
         upload.resume_event = self._new_event()
         self._waiting[upload.is_large][sender] = upload
         self._has_waiters.set()
@@ -139,16 +133,11 @@ class ReceiveBudget:
         upload = self._uploads.pop(sender, None)
         if upload is not None:
             self._waiting[upload.is_large].pop(sender, None)
-            # Set its share to zero, which may leave room for other paused uploads.
             self._charge(upload, 0)
             self._resume_waiters()
 
     async def watch(self, sleep: Callable[[float], Awaitable[object]]) -> None:
-        """Run until cancelled, and disconnect senders that have stalled in the middle of a message.
-
-        This happens only while other senders are paused, because those need the memory that the stalled messages
-        occupy.
-        """
+        """Run until cancelled, and abort stalled uploads while other senders are paused."""
         while True:
             await self._has_waiters.wait()
             await sleep(POLL_S)
@@ -168,12 +157,10 @@ class ReceiveBudget:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
-        """Set the upload's share of the budget to ``size`` bytes."""
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
     def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
-        """Return whether the budget allows one more read of this upload."""
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
             fits = size + next_bytes <= self._limit - self._reserved
@@ -183,11 +170,9 @@ class ReceiveBudget:
         return fits or next(iter(self._uploads)) is sender
 
     def _resume_waiters(self) -> None:
-        """Resume paused uploads while the budget allows. Small messages go before large ones.
+        """Resume paused uploads while the budget allows, small messages before large ones.
 
-        The upload that began first may continue even if the budget is exhausted, so it is tried first if it is paused.
-        A resumed upload is charged for its next read in advance. Its pause was not the sender's fault, so its timer for
-        detecting a stall restarts.
+        A pause was not the sender's fault, so the timer for detecting a stall restarts.
         """
         for waiting in self._waiting:
             while waiting:

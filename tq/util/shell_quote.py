@@ -63,6 +63,5 @@ def _replace_invisible(text: str, escape: Callable[[str], str]) -> str:
 
 
 def _shell_escape(match: re.Match[str]) -> str:
-    """Return the escape sequence for the matched character inside a shell's ``$'...'`` quotes."""
     code = ord(match[0])
     return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}"

@@ -13,7 +13,6 @@ from tq import limits, portability
 BYTES_MAX: Final = 16 * limits.MIB
 """The maximum file size, which is larger than a bundle of all public CA certificates."""
 UTF_16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
-"""The byte order marks of UTF-16."""
 BOMS: Final = (*UTF_16_BOMS, b"\xef\xbb\xbf")
 """All byte order marks, including the one that Windows writes in UTF-8 files."""
 
