@@ -41,15 +41,11 @@ def required_format(commands: Sequence[Command]) -> int:
 
 
 def preferred_format(commands: Sequence[Command]) -> int:
-    """Return the best log format for an entry with these commands, which the leader uses once all voters support it.
-
-    This can be higher than the format that the commands require, because a newer format can have better rules for them.
-    """
+    """Return the format that the leader uses for these commands once all voters support it."""
     return max([command.preferred_format for command in commands], default=1)
 
 
 def check_format(format_: object, index: int) -> None:
-    """Stop the node if this version cannot apply the entry's format."""
     if format_.__class__ is not int:
         raise UnsupportedFormat(
             f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"

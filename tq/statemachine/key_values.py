@@ -42,7 +42,6 @@ _FORECAST_MS_MAX: Final = 30 * limits.DAY_MS
 
 
 def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
-    """Apply a batch of changes to the key-value store, and return one response for each change."""
     return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
@@ -100,7 +99,6 @@ def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, unti
 
 
 def expire(ctx: ApplyContext, command: NotesExpire) -> int:
-    """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
     for count, (expiry_key, _) in enumerate(expired):
@@ -124,7 +122,6 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
-    """Return the log time at which the next key-value entry expires, or None if there are no entries."""
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
     if not rows:
         return None

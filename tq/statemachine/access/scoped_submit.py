@@ -24,11 +24,7 @@ from tq.statemachine.views import queries
 def is_needed(tasks: Collection[Spec], *, has_groups: bool, has_manifests: bool = False) -> bool:
     """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
-    If an existing task already holds a submitted task's deduplication key (``unique``), the existing task takes its
-    place. Dependencies and groups in the submission then refer to the existing task, which may be in a queue that the
-    API key must not access. The check is therefore needed if the submission has both a deduplication key and a
-    dependency or group. With manifests, any task may receive such a key, and one in the default queue may be
-    redirected.
+    With manifests, any task may receive a unique key, and a task in the default queue may be redirected.
     """
     has_references = has_groups or any(task.depends_on for task in tasks)
     if has_manifests:
@@ -37,14 +33,7 @@ def is_needed(tasks: Collection[Spec], *, has_groups: bool, has_manifests: bool 
 
 
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
-    """Submit tasks and groups for an API key that may access only ``command.queues``.
-
-    Nothing is submitted if a task in another queue holds the deduplication key (``unique``) of a submitted task. The
-    leader checks that before it proposes this command, but another request may have taken the deduplication key since.
-
-    The error is then retryable. The client sends the request again, and this time the leader's own check finds the
-    holder and reports the actual problem.
-    """
+    """Submit for an API key that may access only ``command.queues``, or return a retryable error if the check fails."""
     scope = QueueScope(tuple(command.queues))
     for position, submitted in parse_valid(command.specs if command.queues else []).items():
         task = ctx.manifests.preview_parsed(submitted, command.specs[position])

@@ -72,13 +72,8 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
 
 
 def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
-    """Make a durable task pending when its wake-up timer fires.
-
-    A task that was paused because its code diverged from its step history will probably diverge again, so it goes to
-    the end of the queue. A task that was only suspended is resumed normally.
-    """
+    """Make a task pending. A paused one will probably diverge again, so it goes to the end of the queue."""
     if pause_record.is_paused(task):
-        # ``Event.DEPENDENCY`` is the state transition for a task whose wait has ended.
         to_pending(ctx, task, Event.DEPENDENCY)
     else:
         resume(ctx, task)
@@ -91,11 +86,7 @@ def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> boo
 
 
 def resolve(ctx: ApplyContext, command: Resolve) -> object:
-    """Apply an operator's decision to paused tasks. Return ``[state, error]`` for each task.
-
-    Each task comes with the position of the step record at which the operator saw it paused. Repeating the operation ID
-    returns the saved response.
-    """
+    """Apply an operator's resolution to paused tasks, and return ``[state, error or None]`` for each."""
     items = retry_purge.find_response(ctx, command.operation, Op.RESOLVE)
     if items is None:
         items = [_resolve_one(ctx, command, id, position) for id, position in command.tasks]
@@ -104,7 +95,6 @@ def resolve(ctx: ApplyContext, command: Resolve) -> object:
 
 
 def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
-    """Apply an operator's decision on how to continue one paused task, and return ``[state, error or None]``."""
     task = load(ctx, id)
     if task is None:
         return [None, to_wire(task_not_found(ctx.txn, id))]
@@ -125,13 +115,9 @@ def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) 
 def _validate(
     task: Task, divergence: Divergence, position: int, recorded: str, action: Action, call: str
 ) -> TqError | None:
-    """Return why an operator's decision does not fit the point at which the task is paused now, or None.
+    """Return why a resolution does not fit the task's current divergence, or None.
 
-    Args:
-        position: The position of the unmatched step record that the operator saw.
-        recorded: The name of that record.
-        call: The call that the action applies to, if it needs one. It must be one of the calls that the new code made
-            and that match no record (``divergence.held``).
+    ``position`` and ``recorded`` are the position and the name of the unmatched record that the operator saw.
     """
     prefix = f"cannot resolve task {task.id.hex()}"
     if (divergence.position, divergence.recorded) != (position, recorded):
@@ -165,14 +151,11 @@ def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqE
 
 
 def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action, call: str, by: str) -> TqError | None:
-    """Carry out an operator's decision about a task whose code diverged from its step history.
+    """Append a resolution to the step history, so that later replays follow it, and resume the task if it is paused.
 
-    Every action except a plain retry is appended to the step history, so that later replays follow it. A paused task
-    then becomes pending. Returns an error if the history is full. The task must not be running.
+    ``by`` is the operator's name. Returns an error if the history is full. The task must not be running.
     """
     if action is not Action.RETRY:
-        # An action applies either to the new code's unmatched ``call``, or to the recorded step that the code did not
-        # call. ``by`` is the operator's name.
         name = call if action in ACTIONS_WITH_CALL else divergence.recorded
         if not step_log.append_resolution(ctx, task, encode_resolution(action, divergence.position, name, by)):
             return InvalidState(

@@ -49,17 +49,12 @@ def read(txn: ReadTxn, id: bytes) -> Pause | None:
 
 
 def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
-    """Store why a task is paused. Unless it already had such a record, increase its queue's count of paused tasks."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
     ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:
-    """Delete the record of why a task is paused, if it has one, and decrease its queue's count of paused tasks.
-
-    Only a task with steps can be paused. Testing HAS_CHECKPOINT_OR_STEPS first saves a store lookup for most other
-    tasks.
-    """
+    """Delete a task's pause record, if it has one. Only a task with steps can, so the flag saves most lookups."""
     if task.flags & HAS_CHECKPOINT_OR_STEPS and ctx.txn.delete(Table.KEYS, keys.pause(task.id)):
         ctx.counts.add(keys.count_paused(task.queue), -1)

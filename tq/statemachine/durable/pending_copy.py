@@ -23,7 +23,7 @@ assert limits.STEP_LOG_ROWS_END < FILLER
 
 
 class PendingCopy(NamedTuple):
-    """The progress of copying step records from a finished task to its successor, the task that reruns it.
+    """The progress of a copy. The *successor* is the task that reruns the source.
 
     Attributes:
         source: The ID of the task whose records are copied.
@@ -38,7 +38,6 @@ class PendingCopy(NamedTuple):
     numbers: Sequence[int]
 
     def pack(self) -> bytes:
-        """Encode the progress for the store: a fixed header, and then the numbers of the records as 16-bit integers."""
         head = _HEAD.pack(self.source, self.copied_count, self.due_ms)
         return head + struct.pack(f">{len(self.numbers)}H", *self.numbers)
 
@@ -62,6 +61,5 @@ def read_pending_copy(txn: ReadTxn, successor: bytes) -> PendingCopy | None:
     if raw is None:
         return None
     source, copied_count, due_ms = _HEAD.unpack_from(raw)
-    # The rest of the row lists the numbers of the records to copy, as 16-bit integers.
     numbers = struct.unpack_from(f">{(len(raw) - _HEAD.size) // 2}H", raw, _HEAD.size)
     return PendingCopy(source, copied_count, due_ms, numbers)

@@ -195,7 +195,6 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
 
 
 def queue_cancellations(ctx: ApplyContext, task: Task, open_ids: list[bytes]) -> None:
-    """Queue the cancellation of open promises that the task owns."""
     for start in range(0, len(open_ids), limits.AWAITED_MAX):
         chunk = b"".join(open_ids[start : start + limits.AWAITED_MAX])
         # The work item is `[action, concatenated IDs, unused, the task's creation time, grace period]`.
@@ -243,7 +242,6 @@ def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
 
 
 def remove(txn: Txn, task_id: bytes, id: bytes) -> None:
-    """Delete the rows of one reference."""
     for key in (keys.reference(task_id, id), keys.dependent(id, task_id), keys.owned_promise(task_id, id)):
         txn.delete(Table.KEYS, key)
 

@@ -44,10 +44,7 @@ _HOLD_BACK_MS: Final = 1
 
 
 def run_again(ctx: ApplyContext, command: RunAgain) -> object:
-    """Rerun a finished task as a new task (the *successor*) that reuses the step records in ``command.rows``.
-
-    Returns the successor's state or an error. A repeated command returns the stored response.
-    """
+    """Submit the successor with the step records in ``command.rows``. Return its state or an error."""
     saved_response = retry_purge.find_response(ctx, command.id, Op.RUN_AGAIN)
     if saved_response is not None:
         return saved_response

@@ -104,10 +104,10 @@ def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
 
 
 def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int, *, may_start: bool) -> bytes | None:
-    """Return the ID of a signal's receiver. ``address`` is either that ID or a task's unique (deduplication) key.
+    """Return the ID of the task that an ID or unique key addresses, or None if no task has the key.
 
-    Returns None if no task currently has the key. A cancelled task that is still stopping receives the signal only if
-    it has no successor, and the signal cannot start one (``may_start``).
+    A cancelled task that is still stopping receives the signal only if it has no successor, and the signal cannot start
+    one (``may_start``).
     """
     if isinstance(address, bytes):
         return address
@@ -131,12 +131,10 @@ def no_holder_error(key: str) -> NotFound:
 
 
 def forward_unread(ctx: ApplyContext, task: Task) -> None:
-    """Start a new task for signals that a completed task did not read, if their senders asked for that.
+    """Move a completed task's unread signals that came with a spec (``message.start``) to a new task.
 
-    A sender can attach an encoded task (``message.start``) to a signal, to be submitted if no receiver exists. The
-    oldest such task is submitted now, and all signals with an attached task move to its mailbox. If another task in the
-    same queue already holds the unique key, they move to that task instead. Signals that no task can accept stay in the
-    completed task's mailbox.
+    The oldest spec is submitted. If another task in the same queue already holds the unique key, the signals move to
+    that task instead. Signals that no task can accept stay in the completed task's mailbox.
     """
     # Such signals are addressed by unique key, so a task without that key has none. Neither does a cluster whose log
     # format predates signals. The holder of a key with a fixed time gets the second flag from ``_deliver``.
@@ -188,7 +186,6 @@ def _repeat_response(content_hash: bytes, first_hash: bytes, id: bytes, has_star
 
 
 def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
-    """Submit the encoded task ``spec`` so that it can receive a signal. Return the new task or an error."""
     with ctx.use_state_format():
         item: Any = submit(ctx, Submit([spec]))[0]
     # ``item`` is ``[outcome, state, ID, error]``, or the shorthand 0 for a task that was created and is pending.

@@ -33,10 +33,7 @@ _UNLIMITED: Final = 1 << 62
 
 
 def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
-    """Start copying the step records ``record_numbers`` from a finished task to ``successor``, the task that reruns it.
-
-    The caller must save ``successor`` afterwards.
-    """
+    """Start copying the step records ``record_numbers`` to ``successor``. The caller must save ``successor``."""
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
     # The task may itself be a rerun whose records are still being copied, so finish that copy first.
     _copy_remaining(ctx, task.id)
@@ -68,11 +65,7 @@ def on_timer(ctx: ApplyContext, successor: bytes) -> None:
 
 
 def release(ctx: ApplyContext, task: t.Task) -> None:
-    """Prepare for the deletion of a task's step records by ending all copies that involve them.
-
-    An unfinished copy into this task is dropped. Each copy from this task into a rerun is completed now, while the
-    records still exist.
-    """
+    """End all copies to and from a task whose step records are about to be deleted."""
     if ctx.state_format < SLICED_STEP_COPY_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
@@ -87,7 +80,6 @@ def _copy_remaining(ctx: ApplyContext, successor: bytes) -> None:
 
 
 def _pop_pending_copy(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
-    """Remove and return the progress of the copy into ``successor``, or return None if there is no such copy."""
     copy = read_pending_copy(ctx.txn, successor)
     if copy is not None:
         ctx.txn.delete_many(Table.KEYS, [keys.pending_copy(successor), keys.copy_reader(copy.source, successor)])

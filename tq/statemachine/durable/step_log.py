@@ -224,7 +224,6 @@ def read_header(txn: ReadTxn, task: t.Task) -> Header:
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
-    """Return the summary of the step log of task ``id``, which is empty if the task has no records."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     if raw is None:
         return _EMPTY_HEADER

@@ -130,10 +130,7 @@ def find_order_holder(txn: ReadTxn, order_limit_id: bytes) -> bytes | None:
 
 
 def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
-    """Return the two parts of a pending task's key in the READY table, which lists the claimable tasks.
-
-    They are the lane key and the position in the lane. The priority is inverted, so that high priorities sort first.
-    """
+    """Return a pending task's lane key and position. The priority is inverted, so that high priorities sort first."""
     lane_key = keys.READY_PAIR.pack(*inputs.queue_and_lane(ctx.txn, task))
     # `ready_index` and `ready_ordinal` give the task's arrival order among the tasks of the same priority.
     return lane_key, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
@@ -155,7 +152,6 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
 
 
 def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> None:
-    """Make a task unclaimable, given the two parts of its key in the READY table (see ``ready_key_parts``)."""
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     if not was_present:
         raise AssertionError(f"the ready index has no row {(lane_key + position).hex()}")
@@ -303,7 +299,6 @@ def add_to_lease(ctx: ApplyContext, task: Task, spec: Spec) -> None:
 
 
 def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
-    """Release a task's concurrency slot at the end of its lease."""
     if limit_ids.slots != NO_LIMIT:
         ctx.txn.delete(Table.KEYS, keys.limit_holder(limit_ids.slots, id))
         _consume(ctx, _load_limit(ctx, limit_ids.slots), -1)
@@ -327,10 +322,7 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
 
 
 def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
-    """Release the order key of a finished task, and unblock the next task with that key.
-
-    The next task joins its subqueue, where it may have to wait again.
-    """
+    """Release the order key of a finished task. The next task joins its subqueue, where it may have to wait again."""
     if limit_ids.order == NO_LIMIT:
         return
     ctx.txn.delete(Table.KEYS, keys.limit_order(limit_ids.order, limit_ids.order_position))
@@ -365,11 +357,7 @@ def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
 
 
 def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> bool:
-    """Return whether the concurrency and rate keys of a task that a claim has selected allow it to start now.
-
-    A limit can be reached while the task is still listed as claimable. In that case, the task is removed from the READY
-    table, where its key is ``lane_key + position``, and waits for that limit.
-    """
+    """Return whether a task that a claim has selected may start. If one of its limits has closed, block the task."""
     if all(_is_open_for(ctx, limit, lane_key, position) for limit in _load_limits(ctx, limit_ids)):
         return True
     _reevaluate_head(ctx, id, lane_key, position, was_in_ready=True)
@@ -464,15 +452,12 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
 
 
 def _put_head(ctx: ApplyContext, id: bytes, task_limits: list[Limit], lane_key: bytes, position: bytes) -> Limit | None:
-    """Make a head claimable if its concurrency limit and rate limit allow that. Otherwise return the blocking limit.
+    """Add a head to READY if all its limits allow that, and return None. Otherwise return the blocking limit.
 
-    - A claimable task is added to the READY table under ``lane_key + position``, and None is returned. Both limits list
-      the task, so that either one can withdraw it when it runs out of capacity.
-    - A blocked task is listed as waiting only at the blocking limit. The other limit lists it as blocked elsewhere,
-      which keeps that limit from being deleted as unused.
+    Every limit lists a claimable head, so that any of them can withdraw it when it closes. The limits that do not block
+    a blocked head list it as blocked elsewhere, which keeps them from being deleted as unused.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
-    # A marker byte after the ID shows that the task is claimable.
     value = id + _IN_READY if blocker is None else id
     for limit in task_limits:
         if blocker is None or blocker is limit:
@@ -518,7 +503,6 @@ def _is_open_for(ctx: ApplyContext, limit: Limit, lane_key: bytes, position: byt
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[Limit], lane_key: bytes, position: bytes) -> None:
-    """Remove the rows that list a head at each of its limits."""
     for limit in task_limits:
         if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
             limit.head_count -= 1
@@ -609,11 +593,6 @@ def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate
 
 
 def _adjust_to_new_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Adapt a rate limit's state to a rate that has just changed.
-
-    The state is a timestamp (``moment_ns``) that each task start moves forward. A slow old rate can have moved it far
-    into the future, where it would keep blocking tasks under a faster new rate. The timestamp is therefore capped.
-    """
     if limit.is_rate and (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.adopt(limit.moment_ns, ctx.time_ms)
 
@@ -645,10 +624,7 @@ def reevaluate_heads(ctx: ApplyContext, limit: Limit) -> None:
 
 
 def _reevaluate_lane_heads(ctx: ApplyContext, limit: Limit, lane_key: bytes, move_budget: int, *, is_open: bool) -> int:
-    """Make a limit's first heads in one lane claimable if it is open, or unclaimable if it is closed.
-
-    ``move_budget`` is how many more tasks this log entry may move into or out of READY. Returns the remaining budget.
-    """
+    """Do the work of ``reevaluate_heads`` for one lane, and return what remains of ``move_budget``, in tasks."""
     while move_budget > 0:
         tasks_to_move = [
             (position, id) for position, id, is_in_ready in _read_heads(ctx, limit, lane_key) if is_in_ready != is_open
@@ -762,7 +738,6 @@ def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
 
 
 def _set_status(ctx: ApplyContext, id: bytes, status: int, raw: bytes | None = None) -> None:
-    """Record in a pending task's header whether it is claimable (READY) or what blocks it, such as BLOCKED_HEAD."""
     if raw is None:
         raw = _read_header(ctx, id)
     if t.state_value_of(raw) != status:

@@ -250,7 +250,6 @@ def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: 
 
 
 def _apply_value(ctx: ApplyContext, name: str) -> None:
-    """Let a limit's new value take effect."""
     id = limit_id(name)
     charges.load(ctx, name).is_announced = False
     ctx.recalled_limits.append(id)

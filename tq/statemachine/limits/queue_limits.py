@@ -30,11 +30,10 @@ from tq.store.txn import Pair
 
 
 def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
-    """Shorten the list of tasks chosen for a worker, so that it prefetches no task of a queue that has a limit.
+    """Cut the tasks chosen for a worker before the first one that it would prefetch from a queue with a limit.
 
     The worker starts the first ``slots`` tasks immediately. The rest would wait at the worker, while already counting
-    toward their queue's concurrency or rate limit. The list is therefore cut before the first such task whose queue has
-    a limit.
+    toward their queue's concurrency or rate limit.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
         if keys.unpack_queue(key) in ctx.queue_settings.limited:
@@ -43,7 +42,6 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Count the tasks that were just leased to a worker against the rate limits of their queues."""
     by_queue: dict[int, int] = {}
     for key, _ in ready_rows:
         queue = keys.unpack_queue(key)
@@ -53,7 +51,6 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
 
 
 def refund_rate(ctx: ApplyContext, queue: int) -> None:
-    """Stop counting a task's start toward its queue's rate limit, because the worker gave the task back."""
     _consume_rate(ctx, queue, -1)
 
 
@@ -119,8 +116,7 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     if rate is None:
         ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
     elif limiter_state_ns or timer_ms:
-        # The limiter's state is the time at which earlier starts are paid off. ``adopt`` caps that time, so that a slow
-        # old rate does not keep blocking tasks. The 0 means that no timer is set.
+        # The 0 means that no timer is set.
         ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
 
 

@@ -30,7 +30,7 @@ class TaskCounts:
         if value < 0:
             raise AssertionError(f"count {key!r} fell below zero")
         self._values[key] = value
-        # Remember the value from before this log entry, which also marks the counter as needing to be saved.
+        # An entry in `_previous` also marks the counter as needing to be saved.
         if key not in self._previous:
             self._previous[key] = previous
 
@@ -42,7 +42,6 @@ class TaskCounts:
         return self.value(key) - self._previous.get(key, self.value(key))
 
     def queues_changed_in_entry(self) -> set[int]:
-        """Return the numbers of the queues whose counters have changed in the current entry."""
         return keys.unpack_count_queues(self._previous)
 
     def take_changed_queues(self) -> set[int]:
@@ -55,10 +54,6 @@ class TaskCounts:
         return queues
 
     def flush(self, txn: Txn) -> None:
-        """Save the counters that the current log entry has changed, and update the totals by state.
-
-        Counters that have reached zero are deleted. The changed keys are remembered for ``take_changed_queues``.
-        """
         if not self._previous:
             return
         values = self._values

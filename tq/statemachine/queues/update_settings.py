@@ -79,11 +79,7 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
 
 
 def _wake_claims(ctx: ApplyContext, number: int) -> None:
-    """Report the ready tasks of a resumed queue, so that the workers that are waiting for tasks receive them.
-
-    The broker wakes waiting workers for the task counts in ``ctx.newly_ready``. The lanes are sorted so that all
-    nodes produce the same order.
-    """
+    """Report the ready tasks of a resumed queue. The lanes are sorted so that all nodes produce the same order."""
     for lane in sorted(ctx.ready_index.lanes_by_queue.get(number, ())):
         queue_lane = (number, lane)
         ctx.newly_ready[queue_lane] = ctx.ready_index.counts_by_lane[queue_lane]

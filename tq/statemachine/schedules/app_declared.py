@@ -94,7 +94,6 @@ def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
 def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
     """Record that one worker session no longer declares these ``[schedule ID, definition digest]`` pairs."""
     for id, digest in declarations:
-        # Subtract one session. The definition's row already exists, so no initial row is needed.
         is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
         if not is_still_declared:
             _activate_newest(ctx, id)

@@ -286,7 +286,7 @@ def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
 
 
 def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
-    """Delete a schedule and its timer. The result is True or an error. Repeating the operation ID changes nothing."""
+    """Delete a schedule and its timer."""
 
     def apply_change() -> TqError | None:
         schedule = find(ctx.txn, command.name)
@@ -405,13 +405,10 @@ def run_now(ctx: ApplyContext, command: CronRun) -> object:
 
 
 def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
-    """Return the schedule that a command from the leader refers to, or STALE if the command must be ignored.
+    """Return the schedule that a leader's command refers to, or STALE if the command must be ignored.
 
-    The leader proposes ``CronTick`` to start a due run, and ``CronMove`` to store a computed next run time. Either is
-    STALE if the schedule was removed, changed or advanced after the leader read it. A ``CronTick`` is also STALE if the
-    run time has not been computed yet or is still in the future.
-
-    Return an error if the proposed next run time is not later than the current one.
+    That is the case if the schedule was removed, changed or advanced after the leader read it, or if a tick comes
+    before its run time is known and due. Return an error if the proposed next run time is not after the current one.
     """
     schedule = find(ctx.txn, command.name)
     if schedule is None or (schedule.revision, schedule.timer_ms) != (command.revision, command.time):

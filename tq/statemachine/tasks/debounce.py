@@ -35,11 +35,7 @@ _REPLACED_COUNT: Final = slice(16, None)
 
 
 def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
-    """Return the time at which a new debounced task may start.
-
-    That is normally one debounce delay from now. If a maximum wait is set, it is no later than that long after the
-    first submission with this debounce key.
-    """
+    """Return the time at which a new debounced task may start, which its maximum wait can bring forward."""
     assert spec.debounce is not None
     _key, wait_ms, at_most_ms = spec.debounce
     due = now_ms + wait_ms
@@ -121,7 +117,5 @@ def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
 
 
 def _debounce_key(spec: Spec) -> bytes:
-    """Return the store key of the row that names the task which currently holds this spec's debounce key."""
     assert spec.debounce is not None
-    # `spec.debounce` is (key, delay, maximum wait).
     return keys.debounced(spec.queue, spec.type, spec.debounce[0])

@@ -77,7 +77,6 @@ class Group:
 
     @classmethod
     def unpack(cls, id: bytes, raw: bytes) -> Self:
-        """Decode a stored group. The last item (``member``) is its membership in an enclosing group, or None."""
         *fields, member = cbor.loads(raw)
         group = cls(id, *fields)
         group.state = State(group.state)
@@ -91,8 +90,7 @@ class Group:
 
     @property
     def total(self) -> int:
-        """The number of members that the group has ever had, without the intermediate tasks of chains."""
-        # `counts` has one counter per status. Those from the index `STEP_UNFINISHED` on count the intermediate tasks.
+        """The number of members that the group has ever had, without the steps, whose counters come last."""
         return sum(self.counts[:STEP_UNFINISHED])
 
     @property

@@ -158,7 +158,6 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
-    """Return up to ``max_count`` tasks that may still need this parent's result."""
     # The row at the bare prefix is not a consumer, so the scan starts after it.
     start = keys.freed(parent)
     return [
@@ -168,16 +167,11 @@ def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
 
 
 def has_consumer(txn: ReadTxn, task: Task) -> bool:
-    """Return whether another task may still need this task's result."""
     return bool(task.flags & t.HAS_CHILDREN) and find_consumer(txn, task.id) is not None
 
 
 def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
-    """Return the ID of another task that still needs this finished task and therefore prevents its purge, or None.
-
-    The other task can need this task directly, which is possible only if this task has the HAS_CHILDREN flag. It can
-    also need a group that contains this task, so each enclosing group is checked too.
-    """
+    """Return the ID of a task that prevents this finished task's purge by needing it or a group around it, or None."""
     blocker = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
     member = task.member
     while blocker is None and member is not None:
@@ -239,7 +233,6 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
 
 
 def purge_error(blocker: bytes | None) -> InvalidState | None:
-    """Return the error for a purge that the task ``blocker`` prevents, or None if there is no such task."""
     if blocker is None:
         return None
     return stored_text.RESULT_NEEDED(id=blocker.hex()).to_error(InvalidState, task=blocker.hex())
