@@ -38,14 +38,9 @@ def is_replicated_row(table: Table, key: bytes) -> bool:
 
 
 def state_digest(txn: ReadTxn) -> bytes:
-    """Return a 32-byte hash of the replicated state, with which checks compare nodes that have applied the same
-    entries.
-
-    This reads every row of every table.
-    """
+    """Return a 32-byte hash of the replicated state. This reads every row of every table."""
     hasher, pack = hashlib.blake2b(digest_size=DIGEST_BYTES), _ROW.pack
     for table in Table:
-        # Mark the start of the table. A row starts with its key's length, which is never 0, so the mark is unambiguous.
         hasher.update(bytes((0, 0, table)))
         for rows in state_rows(txn, table):
             pieces: list[bytes] = []
@@ -56,10 +51,7 @@ def state_digest(txn: ReadTxn) -> bytes:
 
 
 def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
-    """Yield a table's rows in key order and in small batches, omitting the rows that are local to this node.
-
-    Only the META table has local rows. Raises DataDamaged if the keys are out of order.
-    """
+    """Yield a table's replicated rows in key order, in small batches. Raises DataDamaged if keys are out of order."""
     limit = SCAN_ROWS_LARGE if table in LARGE_TABLES else SCAN_ROWS
     start = b""
     while rows := txn.scan(table, start, None, limit):

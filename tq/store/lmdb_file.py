@@ -181,9 +181,7 @@ def extend_file(file: RealFile, path: str) -> None:
 
 
 def find_structure_problem(path: str) -> str | None:
-    """Verify a whole store that is not being written, and return its first problem or None. ``path`` is its file or
-    directory.
-    """
+    """Verify a store that is not being written. Return its first problem or None. ``path`` is its file or directory."""
     try:
         problems: list[str] = lmdb.verify.verify(path)  # type: ignore[no-untyped-call]  # No type stub.
     except lmdb.verify.VerifyError as error:
