@@ -19,12 +19,9 @@ _UUID7: Final = 7
 
 
 def reached_ms(cursor: bytes) -> int | None:
-    """Return the Unix time in milliseconds that a task listing has reached, given its pagination cursor, or None if
-    unknown.
+    """Return the Unix time in milliseconds that a task listing has reached, or None if its cursor does not show it.
 
-    The cursor's first byte is the sort order. If tasks are sorted by finishing time, that time follows in the next
-    eight bytes. If they are sorted by ID, a task ID follows. The ID reveals the submission time only if it is a UUIDv7,
-    whose first six bytes are a timestamp.
+    A task ID reveals the submission time only if it is a UUIDv7, whose first six bytes are a timestamp.
     """
     order, position = cursor[:1], cursor[1:]
     if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):

@@ -1,9 +1,10 @@
 """Parsing and evaluation of rate limits such as ``100/s``, ``5/m``, ``1/10s`` and ``100/s burst 20``.
 
-The limiter uses the generic cell rate algorithm (GCRA). Its whole state is one number, ``moment_ns``: the theoretical
-arrival time, in nanoseconds of log time. Each task that starts advances it by one interval. A task may start while that
-time is at most ``burst - 1`` intervals ahead of now. Up to ``burst`` tasks can therefore start together, and no period
-has more starts than the rate allows plus one burst. A clock jump of any size allows only one burst.
+The limiter uses the generic cell rate algorithm (GCRA). Its whole state is one number, ``moment_ns``: the time at which
+all earlier starts are paid off and a full burst is available again, in nanoseconds of log time. Each task that starts
+advances it by one interval, counting from now at the earliest. A task may start while that time is at most
+``burst - 1`` intervals ahead of now. Up to ``burst`` tasks can therefore start together, and no period has more starts
+than the rate allows plus one burst. A clock jump of any size allows only one burst.
 """
 
 from __future__ import annotations
@@ -38,41 +39,27 @@ class Rate(NamedTuple):
     @property
     def interval_ns(self) -> int:
         """The time between two starts, rounded up so that the rate is never exceeded."""
-        # `_NS` is the nanoseconds per millisecond, and `-(-a // b)` divides and rounds up.
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:
-        """Return how many tasks may start now.
-
-        ``moment_ns`` is the limiter's state: the time at which a full burst is available again. Each start moves that
-        time forward by one interval, so the result is ``burst`` less the number of intervals that remain until then.
-        """
+        """Return how many tasks may start now."""
         interval_ns, now_ns = self.interval_ns, now_ms * _NS
         return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
 
     def consume(self, moment_ns: int, now_ms: int, count: int) -> int:
-        """Return the limiter's state after ``count`` more tasks have started. A negative count refunds starts.
-
-        The state, ``moment_ns``, is the time at which a full burst is available again. Each start moves that time
-        forward by one interval, counting from now at the earliest.
-        """
+        """Return the limiter's state after ``count`` more tasks have started. A negative count refunds starts."""
         return max(0, max(moment_ns, now_ms * _NS) + count * self.interval_ns)
 
     def adopt(self, moment_ns: int, now_ms: int) -> int:
         """Return the limiter's state for this rate, given its state under the rate that applied before.
 
-        The state, ``moment_ns``, is the time at which all earlier starts are paid off, so that a full burst is
-        available again. A slow old rate can leave that time far in the future, where it would keep blocking tasks. It
-        is therefore capped at the time that this rate needs for one burst.
+        A slow old rate can leave ``moment_ns`` far in the future, where it would keep blocking tasks. It is therefore
+        capped at the time that this rate needs for one burst.
         """
         return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
 
     def next_start_ms(self, moment_ns: int) -> int:
-        """Return the earliest time at which the next task may start, rounded up to a millisecond.
-
-        ``moment_ns`` is the limiter's state: the time at which a full burst is available again. One start is restored
-        per interval, so the first is available ``burst - 1`` intervals before then.
-        """
+        """Return the earliest time at which the next task may start, rounded up to a millisecond."""
         return max(0, -(-(moment_ns - (self.burst - 1) * self.interval_ns) // _NS))
 
 
@@ -110,5 +97,4 @@ def format_period(per_ms: int) -> str:
 
 
 def _default_burst(starts: int, per_ms: int) -> int:
-    """Return how many starts the rate allows in RATE_BURST_MS, but at least one."""
     return max(1, starts * limits.RATE_BURST_MS // per_ms)

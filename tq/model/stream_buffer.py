@@ -51,8 +51,8 @@ class StreamBuffer:
     def __init__(self, start: int) -> None:
         """Create an empty buffer for a task's partial results. The first entry will have the offset ``start + 1``."""
         self._start = start
-        self.last = start  # The offset of the newest entry.
-        self.size = limits.PUBSUB_MESSAGE_OVERHEAD_BYTES  # The approximate memory in use, in bytes.
+        self.last = start
+        self.size = limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
         self._entries: deque[StreamEntry] = deque()
         # By step ID, the latest execution that has sent a part. Parts from earlier executions are dropped.
         self._latest_executions: dict[bytes | None, Source] = {}
@@ -78,7 +78,6 @@ class StreamBuffer:
         latest = self._latest_executions.get(source.step_id)
         if latest is None:
             if len(self._latest_executions) < STEPS_MAX:
-                # Tracking one more step takes memory, which counts toward the buffer's size.
                 self.size += limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
             else:
                 del self._latest_executions[next(iter(self._latest_executions))]

@@ -28,15 +28,11 @@ class Source(NamedTuple):
     step_id: bytes | None
 
     def encode(self) -> bytes:
-        """Pack the run's fencing token, the step's try number and its ID. ``_NO_STEP`` stands for a missing step ID."""
         return _LAYOUT.pack(self.fence, self.try_number, self.step_id or _NO_STEP)
 
     @classmethod
     def decode(cls, data: bytes) -> Source | None:
-        """Parse the bytes that ``encode`` produced, or return None if they are too short.
-
-        Trailing bytes are ignored, so that later versions can append fields.
-        """
+        """Parse the result of ``encode``, or return None if it is too short. Later versions may append fields."""
         if len(data) < _LAYOUT.size:
             return None
         fence, try_number, step_id = _LAYOUT.unpack_from(data)

@@ -186,7 +186,6 @@ class Field(NamedTuple):
 
     @property
     def wire_name(self) -> str:
-        """The option's name in the protocol. Durations and times are sent in milliseconds, so they end in ``_ms``."""
         return f"{self.name}_ms" if isinstance(self.form, (Duration, Timestamp)) else self.name
 
 
@@ -284,10 +283,7 @@ FIELDS: Final = (
 
 
 def option_of(field: Field) -> Option:
-    """Return the ``Option`` that identifies this field in an encoded task.
-
-    Raises KeyError if no ``Option`` has the field's name.
-    """
+    """Return the ``Option`` that identifies this field in an encoded task. Raises KeyError if it has none."""
     return Option[field.wire_name.upper()]
 
 

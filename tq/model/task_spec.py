@@ -500,10 +500,6 @@ def _check_promise(value: Any) -> bool:
 
 
 def _check_id(value: Any) -> bytes:
-    """Validate a task's ``kept_for`` option. Raises InvalidRequest.
-
-    The option is the ID of another task. This task and its result are kept until that task has finished.
-    """
     if type(value) is not bytes or len(value) != limits.ID_BYTES:
         raise InvalidRequest.of("kept_for", value, f"must be {limits.ID_BYTES} bytes")
     return value
@@ -850,10 +846,9 @@ def _split_options_fast(raw: bytes) -> tuple[list[Any], bytes] | None:
 
 
 def _split_options(raw: bytes) -> tuple[list[Any], bytes]:
-    """Decode the fields of an encoded task that precede its options. Return them and the still encoded options.
+    """Decode the fields that precede a task's options, and return them with the still encoded options.
 
-    A task is the CBOR array ``[id, type, payload, queue, priority, options]``, whose last three items are optional.
-    This accepts every valid encoding of it. Raises ValueError or InvalidRequest.
+    This accepts every valid encoding. Raises ValueError or InvalidRequest.
     """
     major, count, offset = _read_header(raw, 0)
     if major != _ARRAY or not 3 <= count <= 6:
