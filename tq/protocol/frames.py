@@ -77,7 +77,6 @@ class FrameReader:
 
     def next_frame(self) -> tuple[int, bytes] | None:
         """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError."""
-        # An earlier call received only part of a frame.
         if self._missing_bytes:
             return self._continue_frame()
         data, offset = self._data, self._offset
@@ -97,7 +96,6 @@ class FrameReader:
         if end <= len(data):
             self._offset = end
             return type_, data[offset + HEADER_BYTES : end]
-        # The body is incomplete. Keep what has arrived, for `_continue_frame` to complete.
         self._buffer(memoryview(data)[offset + HEADER_BYTES :])
         self._body_type = type_
         self._missing_bytes = end - len(data)

@@ -1,7 +1,8 @@
 """The records in a claim's reply. A *grant* is the lease of one task to a worker.
 
 On the wire, each record is an array of its fields in order. A sender omits the trailing fields that have their
-defaults, and new fields can only be appended. ``tq.statemachine.workflows.parent_results`` builds the arrays.
+defaults. New fields can only be appended, and the decoders ignore those of a newer version.
+``tq.statemachine.workflows.parent_results`` builds the arrays.
 """
 
 from __future__ import annotations
@@ -38,7 +39,6 @@ class InputsPage(NamedTuple):
 
     @classmethod
     def decode(cls, row: Sequence[Any]) -> InputsPage:
-        """Decode the ``inputs`` field of a grant, ignoring any fields that a newer version has appended."""
         return cls(*row[: len(cls._fields)])
 
 
@@ -52,7 +52,6 @@ class StepLogPage(NamedTuple):
 
     @classmethod
     def decode(cls, row: Sequence[Any]) -> StepLogPage:
-        """Decode the ``step_log`` field of a grant, ignoring any fields that a newer version has appended."""
         return cls(*row[: len(cls._fields)])
 
 
@@ -60,5 +59,4 @@ _GRANT_FIELD_COUNT: Final = len(GrantRow._fields)
 
 
 def decode_grants(rows: list[Any]) -> list[GrantRow]:
-    """Decode the grants of a claim's reply, ignoring any fields that a newer version has appended."""
     return [GrantRow(*row[:_GRANT_FIELD_COUNT]) for row in rows]
