@@ -24,7 +24,7 @@ class SimSocket:
     """The broker's end of a socket. ``room`` is the number of unread bytes that the kernel buffers for the client."""
 
     def __init__(self, room: int = KERNEL_BYTES, on_send: Callable[[], None] = lambda: None) -> None:
-        self.room = room  # The most unread bytes that the kernel buffers for the client.
+        self.room = room
         self.to_broker = bytearray()
         self.to_client = bytearray()
         self.is_client_closed = False  # The client has shut down its side.
@@ -33,9 +33,7 @@ class SimSocket:
         self.on_send = on_send
 
     def send(self, data: bytes | memoryview) -> int:
-        """Buffer as much of ``data`` for the client as fits, and return that count. Raises like a non-blocking
-        socket.
-        """
+        """Buffer as much of ``data`` as fits, and return that count. Raises like a non-blocking socket."""
         assert not self.is_closed, "the broker wrote to a closed socket"
         self.on_send()
         if self.is_broken:
@@ -47,9 +45,7 @@ class SimSocket:
         return accepted_bytes
 
     def recv(self, count: int) -> bytes:
-        """Return up to ``count`` bytes from the client, or no bytes once it has closed. Raises like a non-blocking
-        socket.
-        """
+        """Return up to ``count`` bytes, or no bytes once the client has closed. Raises like a non-blocking socket."""
         assert not self.is_closed, "the broker read from a closed socket"
         if self.is_broken:
             raise ConnectionResetError
@@ -81,15 +77,14 @@ class SimClient:
     def __init__(
         self, broker: Broker, node: str, on_send: Callable[[], None] = lambda: None, room: int = KERNEL_BYTES
     ) -> None:
-        """Connect to ``broker``. ``room`` is the size of the client's receive buffer in bytes."""
         self.node = node
         self.broker = broker
         self.socket = SimSocket(room, on_send)
         self.protocol = ClientConnection()
-        self.answers: dict[int, m.Message] = {}  # The received responses by request ID.
-        self.pushes: list[m.Message] = []  # The messages that the broker sent without a request.
-        self.fatal: TqError | None = None  # The error with which the broker closed the connection, if any.
-        self.is_reading = True  # A test clears this to make responses pile up in the socket.
+        self.answers: dict[int, m.Message] = {}
+        self.pushes: list[m.Message] = []
+        self.fatal: TqError | None = None
+        self.is_reading = True
         self.rid = 0  # The ID of the latest request.
         self.pending_requests: dict[int, m.Message] = {}
         self.pending_since_ms: dict[int, int] = {}  # When the checker first saw each request
@@ -112,11 +107,7 @@ class SimClient:
         return self.rid
 
     def take(self) -> bool:
-        """Read and decode the data buffered for this client. Returns whether there was any.
-
-        Responses are stored in ``answers`` by request ID. Messages without an ID go to ``pushes``, except for an error,
-        which ends the connection and is stored in ``fatal``.
-        """
+        """Read and decode the data buffered for this client. Returns whether there was any."""
         if not self.socket.to_client and not self.socket.is_closed:
             return False
         data = bytes(self.socket.to_client)
@@ -165,15 +156,10 @@ class SimClient:
             return False
         if self.connection.unsent_bytes > framing.READ_PAUSE_BYTES and not socket.is_broken:
             return False
-        # A broker that paused reading (`_is_broker_paused`) may still have requests in its own buffer.
         return bool(socket.to_broker or socket.is_client_closed or socket.is_broken or self._is_broker_paused)
 
     def serve(self) -> None:
-        """Make the broker read and handle this client's requests, as its real listener does, but without blocking.
-
-        If the broker had stopped because too many responses were unsent, it first handles the requests that it has
-        buffered.
-        """
+        """Make the broker read and handle this client's requests, as its real listener does, but without blocking."""
         connection = self.connection
         try:
             if self._is_broker_paused:

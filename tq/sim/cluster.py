@@ -64,10 +64,10 @@ class SimCluster(EventLoop):
         self.logs = LogMatchingChecker()
         self.committed = CommitChecker()
         self.effects = DeterminismChecker()  # Checks that all nodes derive the same results from each log entry.
-        self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None  # Called for each new broker.
-        self.installations = 0  # How many snapshots the nodes have installed.
+        self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
+        self.installations = 0
         self._installed_counts: dict[str, int] = {}  # The snapshots seen so far, by process name.
-        self._expected = expected  # The error types that may stop a node without failing the run.
+        self._expected = expected
         self._cluster_id: bytes | None = None
         for host in self.hosts.values():
             host.on_broker = self._watch_broker
@@ -102,10 +102,7 @@ class SimCluster(EventLoop):
             self.start(name)
 
     def start(self, name: str) -> bool:
-        """Start a node, and return whether that succeeded.
-
-        A simulated power loss, or an error that the test allows (``_expected``), ends the process and gives False.
-        """
+        """Start a node. Return False if a simulated power loss or an ``expected`` error has ended its process."""
         host = self.hosts[name]
         try:
             host.start()

@@ -39,18 +39,14 @@ class EventLoop(ABC):
     def run(self, for_ms: int) -> None:
         """Process events until ``for_ms`` of simulated time has passed."""
         end_ms = self.now_ms + for_ms
-        # ``step`` processes the events that are due now, and ``_advance`` moves the time to the next event.
         self.step()
         while self.now_ms < end_ms:
             self._advance(end_ms)
             self.step()
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, description: str) -> int:
-        """Run until ``condition`` is true, and return the elapsed ms. Raises ``InvariantViolation`` after
-        ``within_ms``.
-        """
+        """Run until ``condition`` is true, and return the elapsed ms. Raises ``InvariantViolation`` on a timeout."""
         start_ms = self.now_ms
-        # ``step`` processes the events that are due now, and ``_advance`` moves the time to the next event.
         self.step()
         while not condition():
             if self.now_ms - start_ms > within_ms:
@@ -64,11 +60,9 @@ class EventLoop(ABC):
     def _advance(self, end_ms: int | None) -> None:
         """Advance time to the next event, but not beyond ``end_ms``."""
         due_ms = self._due_ms()
-        # If no event is scheduled, advance by a fixed interval. Otherwise advance by at least 1 ms, even if the event
-        # is overdue.
+        # Time advances by at least 1 ms, even if the event is overdue.
         to_ms = self.now_ms + IDLE_MS if due_ms is None else max(self.now_ms + 1, due_ms)
         if end_ms is not None and to_ms > end_ms:
             to_ms = end_ms
-        # Advance the simulated hosts' own clocks too.
         self._pass_time(to_ms - self.now_ms)
         self.now_ms = to_ms

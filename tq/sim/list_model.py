@@ -69,9 +69,6 @@ class ListModel:
         assert is_all or len(ids) == limit, f"{query} has a cursor but is not a full page"
 
     def _matches(self, id: bytes, index: int, states: frozenset[State] | None, fields: dict[str, Any]) -> bool:
-        """Return whether the task existed at log entry ``index`` and then matched the listing's state and other
-        filters.
-        """
         state = self._state_at(id, index)
         queue, type_ = self._queue_and_type[id]
         return (

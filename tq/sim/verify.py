@@ -69,7 +69,6 @@ class Tally:
     failure: Failure | None = None
 
     def add(self, scenario: Scenario) -> None:
-        """Add a finished run's counts of tasks, responses, events, leaders, installed snapshots, time and faults."""
         self.tasks += len(scenario.workload.ids)
         self.answers += sum(actor.reply_count for actor in scenario.actors)
         self.events += scenario.listener.events
@@ -84,14 +83,12 @@ class Tally:
         return repeat_command(self.first_seed, self.runs, self.nodes)
 
     def describe_faults(self) -> str:
-        """Return the number of faults of each kind as human-readable text, most frequent first."""
         return ", ".join(f"{count} {FAULT_LABELS.get(kind, kind)}" for kind, count in self.faults.most_common())
 
     def as_document(self) -> dict[str, Any]:
         """Return the report as plain values, for JSON and YAML output."""
         failure = self.failure
         return {
-            # Whether tq's guarantees were kept.
             "verdict": "kept" if failure is None else "broken",
             "nodes": self.nodes,
             "seeds": {"first": self.first_seed, "runs": self.runs},
@@ -106,13 +103,11 @@ class Tally:
             "faults": dict(sorted(self.faults.items())),
             "checks": list(CHECKS),
             "failure": None if failure is None else {**attrs.asdict(failure), "repeat": failure.repeat},
-            # The command that reproduces these runs.
             "repeat": self.repeat,
         }
 
 
 def repeat_command(seed: int, runs: int, nodes: int) -> str:
-    """Return the command that reproduces the given runs."""
     return f"tq verify --seed {seed} --runs {runs} --nodes {nodes}"
 
 

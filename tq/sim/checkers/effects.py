@@ -38,10 +38,6 @@ class DeterminismChecker:
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
     def _check_entry(self, process_name: str, broker: Broker, applied: ApplyResult) -> None:
-        """Raise InvariantViolation if a node applied an entry with a different result than the first node to apply it.
-
-        After every ``DIGEST_EVERY`` entries, the whole state is compared too.
-        """
         index = applied.index
         self.last_index = max(self.last_index, index)
         result_hash = hashlib.sha256(repr(applied).encode()).digest()

@@ -92,7 +92,6 @@ def highest_fence(history: History) -> int:
 
 
 def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterator[Violation]:
-    """Check the ``lost`` and ``invented`` rules."""
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
@@ -267,11 +266,7 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
 
 
 def _check_fences_increase(history: History) -> Iterator[Violation]:
-    """Check that newer task leases (grants) have higher fencing tokens.
-
-    A lease's token must not be lower than any token that a worker had already received when the lease was requested.
-    The loop visits the leases in the order of their requests, and tracks the highest token received so far.
-    """
+    """Check that a grant's token is not lower than any that a worker had received when the grant was requested."""
     by_request_time = sorted((g for g in history.grants if g.start is not None), key=lambda g: g.start or 0)
     by_response_time = sorted(history.grants, key=lambda g: g.end)
     first_received_at: dict[int, int] = {}
@@ -320,7 +315,6 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check that tasks with the same queue and task type were granted by priority, and then in FIFO order."""
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
     for task in tasks.values():
         fences = task.fences()

@@ -288,8 +288,6 @@ class SeenIndex:
 
 @attrs.define
 class History:
-    """All records of one run."""
-
     submits: list[Submit] = attrs.field(factory=list)
     grants: list[Grant] = attrs.field(factory=list)
     inputs_received: list[InputsReceived] = attrs.field(factory=list)
@@ -423,11 +421,7 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
 def _parse_submits(
     call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
 ) -> list[Submit]:
-    """Return a record for each task in a recorded submit request. ``end`` and ``index`` come from its response.
-
-    A task's row may end with a dictionary of optional fields. Its answer is either an outcome, or a pair of an outcome
-    and the ID of the existing task that caused it, as for a duplicate.
-    """
+    """Return a record for each task in a recorded submit request. ``end`` and ``index`` come from its response."""
     submits = []
     for row, answer in zip(call["tasks"], _item_responses(response, len(call["tasks"])), strict=True):
         # ``is_order_exempt`` excludes the task from the check of the order in which tasks start.
@@ -441,11 +435,7 @@ def _parse_submits(
 def _parse_grants(
     call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
 ) -> list[Grant]:
-    """Return a record for each task that a worker received in response to a recorded claim request.
-
-    A row may omit its last three fields: the checkpoint, and whether the task came with inputs and with earlier steps.
-    A recorded checkpoint is wrapped in a tuple, to distinguish "no checkpoint" from "not recorded".
-    """
+    """Return a record for each task that a worker received in response to a recorded claim request."""
     grants = []
     for id, fence, attempt, crashes, *optional in [] if response is None else response.get("grants", []):
         checkpoint = (optional[0],) if optional else None

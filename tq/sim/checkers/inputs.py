@@ -16,11 +16,7 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 
 
 def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each attempt whose worker received other inputs than the task had declared.
-
-    An input is the result of another task, and ``submit.takes`` lists the declared ones. A grant is the lease that
-    starts an attempt. Violation reports call this rule "taken".
-    """
+    """Yield a violation for each attempt whose worker received other inputs than ``submit.takes`` declares."""
     for id, task in tasks.items():
         has_inputs = any(submit.takes for submit in task.submits)
         for grant in task.grants:
@@ -35,11 +31,6 @@ def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _check_received(received: InputsReceived, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Compare the inputs that one attempt received with the declared inputs and their final states.
-
-    ``submit.takes`` lists the tasks whose results are inputs, and ``submit.after`` lists the dependencies. Violations
-    have the rule name "taken".
-    """
     submit = tasks[received.id].submits[0]
     expected_ids = [*submit.takes]
     required_ids = {parent for parent, condition in submit.after if condition == ON_SUCCESS}

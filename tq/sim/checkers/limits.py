@@ -84,7 +84,6 @@ class KeyLimitChecker:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits."""
         location = f"entry {self._last_checked_index}: task {spec.id.hex()}"
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
@@ -123,7 +122,6 @@ class KeyLimitChecker:
         Its concurrency slot is always freed, but its order key only when the task has finished. An attempt that the
         worker gave back (released) does not count against the rate limit.
         """
-        # ``concurrency_key`` and ``rate_key`` are (key, limit) pairs.
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
         if (
@@ -133,7 +131,6 @@ class KeyLimitChecker:
         ):
             del self._order_key_holders[spec.queue, spec.order_key]
         if kind is EventKind.RELEASED and spec.rate_key is not None:
-            # Each start is a (time, task ID) pair. Remove the latest start of this task.
             starts = self._starts[spec.queue, spec.rate_key[0]]
             last = next((position for position in reversed(range(len(starts))) if starts[position][1] == spec.id), None)
             if last is not None:
@@ -141,11 +138,7 @@ class KeyLimitChecker:
 
 
 def find_leftover_limits(txn: ReadTxn) -> list[str]:
-    """Describe any state of per-key limits that is still stored although all tasks have finished.
-
-    Tasks that share a concurrency, rate or order key are limited together. Once they have all finished, no task may be
-    queued under the key, and the key's count of running tasks must be 0. Anything else is a leak.
-    """
+    """Describe each task that is queued under a key, and each slot that is held, although all tasks have finished."""
     leftovers = [
         f"key {key!r} remains after all tasks have finished"
         for prefix in keys.KEY_LIMIT_PREFIXES

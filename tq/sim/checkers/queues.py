@@ -44,9 +44,9 @@ class QueueChecker:
         self._last_checked_index = 0
         self._paused: dict[str, str] = {}  # Queue name -> who paused it
         self._max_lengths: dict[str, int] = {}
-        self._queued_tasks: dict[bytes, str] = {}  # The queue of each queued task.
+        self._queued_tasks: dict[bytes, str] = {}
         self._queued_counts: Counter[str] = Counter()  # By queue
-        self._concurrency: dict[str, int] = {}  # The concurrency limit of each queue that has one.
+        self._concurrency: dict[str, int] = {}
         self._running_tasks: dict[bytes, str] = {}  # The queue of each running task.
         self._running_counts: Counter[str] = Counter()  # By queue
 
@@ -61,10 +61,7 @@ class QueueChecker:
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
     def check_entry(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
-        """Check the events of one log entry, unless it was already checked. Raises ``InvariantViolation``.
-
-        Queue events update the tracked settings, and task events are checked against them.
-        """
+        """Check the events of one log entry, unless it was already checked. Raises ``InvariantViolation``."""
         if applied.index <= self._last_checked_index:
             return
         self._last_checked_index = applied.index
@@ -86,7 +83,6 @@ class QueueChecker:
             self._max_lengths.pop(queue, None)
             if (limit := changes["max_length"]) is not None:
                 self._max_lengths[queue] = limit
-                # Tests use this count to confirm that the run set a maximum length.
                 self.seen["bounds"] += 1
         if "concurrency" in changes:
             self._concurrency.pop(queue, None)
@@ -94,14 +90,12 @@ class QueueChecker:
                 self._concurrency[queue] = limit
 
     def _on_task_event(self, kind: EventKind, id: bytes, queue: str, fence: int) -> None:
-        """Check a task event against its queue's settings, and update the queued and running counts."""
         location = f"entry {self._last_checked_index}: task {id.hex()}"
         if kind is EventKind.STARTED and queue in self._paused:
             raise InvariantViolation(
                 f"{location} was granted with fence {fence} from {queue!r}, which {self._paused[queue]} has paused"
             )
         if kind is EventKind.CREATED and queue in self._max_lengths:
-            # Tests use this count to confirm that the check ran.
             self.seen["created under a bound"] += 1
             if self._queued_counts[queue] >= self._max_lengths[queue]:
                 raise InvariantViolation(
@@ -111,7 +105,6 @@ class QueueChecker:
         if kind is EventKind.STARTED:
             self._on_start(location, id, queue)
         has_lease_ended = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
-        # Subtracts 1 if the task has stopped running.
         self._running_counts[queue] -= has_lease_ended
         # A running task that starts waiting has been suspended. Unlike other waiting tasks, it does not count towards
         # the queue's maximum length.
@@ -123,7 +116,6 @@ class QueueChecker:
             self._queued_counts[queue] -= 1
 
     def _on_start(self, location: str, id: bytes, queue: str) -> None:
-        """Count a task as running. Raises InvariantViolation if its queue had already reached its concurrency limit."""
         if queue in self._concurrency:
             self.seen["started under a bound"] += 1
             if self._running_counts[queue] >= self._concurrency[queue]:

@@ -23,12 +23,7 @@ class LogMatchingChecker:
         self._terms: dict[str, dict[int, int]] = {}  # Node -> index -> term, for checked entries
 
     def check_log(self, node_id: str, journal: Journal) -> None:
-        """Check the entries in a node's journal that are new or were replaced since the last call.
-
-        Each must have the same payload and preceding term as the entry with that index and term in every other node's
-        log. Raises InvariantViolation otherwise.
-        """
-        # The term of each entry of this node that was already checked, by index.
+        """Check the entries in a node's journal that are new or were replaced. Raises ``InvariantViolation``."""
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:

@@ -28,7 +28,7 @@ class Actor:
     def __init__(self, workload: Workload, name: str) -> None:
         self.workload = workload
         self.random = workload.random.fork()
-        self.name = name  # Identifies the actor in the recorded history.
+        self.name = name
         self.client: SimClient | None = None  # The connection to a broker, or None while disconnected.
         self.is_ready = False  # The broker has accepted the connection handshake.
         self.highest_index = 0  # The highest log index in any reply so far.
@@ -47,11 +47,7 @@ class Actor:
     # ---- the connection ----------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready.
-
-        A client that was made to stop reading resumes when that fault ends. The client disconnects if a request has
-        timed out, if an error asked for another node, or if the connection has broken.
-        """
+        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready."""
         client = self.client
         if client is None:
             if self.workload.now_ms >= self._reconnect_ms:
@@ -69,12 +65,8 @@ class Actor:
             self.act()
 
     def process_replies(self) -> None:
-        """Pass each received reply to its handler, and each push message to ``on_push``.
-
-        After an error that another node might not return, such as NOT_LEADER, the client sometimes reconnects.
-        """
+        """Pass each received reply to its handler, and each push message to ``on_push``."""
         assert self.client is not None
-        # ``client.answers`` holds the received replies by request ID (``rid``).
         for rid in [rid for rid in self._reply_handlers if rid in self.client.answers]:
             reply = self.client.answers[rid]
             self._deadlines_ms.pop(rid, None)
@@ -82,7 +74,6 @@ class Actor:
             self.reply_count += 1
             if isinstance(reply, m.ErrorReply):
                 self.errors[from_wire(reply.error).code] += 1
-                # Reconnect after 30% of such errors.
                 self._should_disconnect = self._should_disconnect or (
                     from_wire(reply.error).code in RECONNECT_CODES and self.chance(30)
                 )
@@ -115,7 +106,7 @@ class Actor:
             case 2:
                 self.client.socket.room = 1 + self.random.below(300)  # The size of the receive buffer in bytes
             case _:
-                self.client.vanish()  # Resets the connection
+                self.client.vanish()
 
     @property
     def in_flight(self) -> int:
@@ -127,9 +118,6 @@ class Actor:
         return 0
 
     def _connect(self) -> None:
-        """Connect to a broker and send the handshake, with this actor's API key if it has one. Retry later if none
-        accepts.
-        """
         self.client = self.workload.connector.open(self.random)
         if self.client is None:
             self._reconnect_ms = self.workload.now_ms + 50 + self.random.below(200)
@@ -141,13 +129,11 @@ class Actor:
         self.request(self._on_hello, m.Hello, version_min, version_max, self.name, features, auth)
 
     def _on_hello(self, reply: Any) -> None:
-        """Become ready if the broker accepted the connection handshake, and otherwise reconnect."""
         self.is_ready = isinstance(reply, m.HelloReply)
         # After a rejected handshake, the actor would never become ready.
         self._should_disconnect = self._should_disconnect or not self.is_ready
 
     def _disconnect(self) -> None:
-        """Drop the connection and its pending requests, and schedule a reconnect after a random delay."""
         self.client = None
         self.is_ready = False
         self._reply_handlers.clear()
@@ -159,7 +145,6 @@ class Actor:
     # ---- implemented by subclasses ----
 
     def act(self) -> None:
-        """Perform the actor's next action."""
         raise NotImplementedError
 
     def on_disconnect(self) -> None:

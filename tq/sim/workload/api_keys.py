@@ -26,15 +26,10 @@ class KeyAdmin(Actor):
 
     def __init__(self, workload: Workload, name: str) -> None:
         super().__init__(workload, name)
-        # One new API key for each actor that `PERMISSIONS` names.
         self._keys = {name: api_keys.new(self.random) for name in PERMISSIONS}
-        # Whether the broker has confirmed the one revocation.
         self._is_revoked = False
 
     def act(self) -> None:
-        """Create the next missing API key. Once all exist, revoke one at a random time, at the latest when the run is
-        ending.
-        """
         if self.in_flight:
             return
         missing = [name for name in self._keys if name not in self.workload.keys]
@@ -44,11 +39,9 @@ class KeyAdmin(Actor):
             self.request(self._on_revoked, m.Keys, "revoke", {"key": REVOKED_CLIENT})
 
     def _create(self, name: str) -> None:
-        """Register the API key for the actor ``name``, and hand it to that actor once the broker confirms it."""
         key = self._keys[name]
 
         def on_reply(reply: Any) -> None:
-            """Hand the key to its actor if the broker has created it."""
             if isinstance(reply, m.KeysReply):
                 self.workload.keys[name] = key
 
@@ -71,17 +64,11 @@ class RestrictedClient(Actor):
         self._submitted_count = 0
 
     def step(self) -> None:
-        """Run the actor, but only once its API key has been created."""
         if self.name in self.workload.keys:
             super().step()
 
     def act(self) -> None:
-        """At random, try to change a queue's settings or to submit a task, even if this client's key does not permit
-        it.
-
-        A checker later verifies that no forbidden request reached the log. The client does nothing while the simulation
-        is finishing its remaining work (``is_draining``), or while more than two requests are unanswered.
-        """
+        """At random, try to change a queue's settings or to submit a task."""
         if self.workload.is_draining or self.in_flight > 2:
             return
         if self.chance(10):
@@ -105,7 +92,6 @@ class RestrictedClient(Actor):
         history_key = self.workload.recorder.call(self.name, "submit", tasks=[row])
 
         def on_reply(reply: Any) -> None:
-            """Record the submission's outcome or error code in the history."""
             if isinstance(reply, m.SubmitReply):
                 answers = submission_answers(reply)
                 self.workload.recorder.answered(history_key, index=reply.index, answers=answers)

@@ -25,11 +25,6 @@ class EventListener(Actor):
         self.events = 0  # The number of events received.
 
     def act(self) -> None:
-        """Take this simulated client's next action: subscribe to events if it is not subscribed, or else maybe send a
-        ping.
-
-        A new subscription covers all tasks, and resumes after the last event that was received.
-        """
         if not self._is_subscribed:
             self._is_subscribed = True
             # The fields are the task to watch (None for all tasks), and the ID of the event to resume after.
@@ -55,8 +50,7 @@ class EventListener(Actor):
     def on_push(self, push: m.Message) -> None:
         """Check that the received events are in order, match the log, and have no unreported gaps.
 
-        An event's ID is its log index and its position in that entry. ``push.last`` means that the subscription has
-        ended.
+        ``push.last`` means that the subscription has ended.
         """
         if not isinstance(push, m.Event):
             return
@@ -66,7 +60,6 @@ class EventListener(Actor):
             assert self._last_event_id is None or key > self._last_event_id, (
                 f"event {key} arrived out of order, after {self._last_event_id}"
             )
-            # Passing the previous event's ID makes the checker also verify that no event is missing in between.
             self.workload.event_log.check(row, self._last_event_id if self._expects_no_gap else None)
             self._last_event_id = key
             # Only the first event after a new subscription may follow a gap.

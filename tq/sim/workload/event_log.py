@@ -18,7 +18,6 @@ class EventLog:
         # The ID of the event that precedes each event.
         self._previous_ids: dict[tuple[int, int], tuple[int, int] | None] = {}
         self._last_id: tuple[int, int] | None = None  # The ID of the latest event.
-        # The state history of every task, against which task listings are checked.
         self.list_model = ListModel()
 
     def watch(self, broker: Broker) -> None:
@@ -26,9 +25,6 @@ class EventLog:
         forward = broker.replica.events.on_applied
 
         def on_applied(entry: ApplyResult) -> None:
-            """Record each new event of an applied entry together with its predecessor, and check events that were seen
-            before.
-            """
             for ordinal, event in enumerate(entry.events):
                 kind, id, queue, type_ = event[:4]
                 key, row = (entry.index, ordinal), (kind, id)
@@ -46,9 +42,7 @@ class EventLog:
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign, assignment]
 
     def check(self, row: list[Any], previous_id: tuple[int, int] | None) -> None:
-        """Assert that a received event matches the log, and directly follows the event ``previous_id`` unless that is
-        None.
-        """
+        """Assert that a received event matches the log, and directly follows ``previous_id`` unless that is None."""
         index, ordinal, kind, task_id, *_ = row
         event_id = (index, ordinal)
         assert self._events[event_id] == (kind, task_id), f"event {event_id} differs from the event in the log"

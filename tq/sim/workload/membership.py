@@ -62,7 +62,6 @@ class MembershipChanger(Actor):
 
         New targets and deliberately reversed requests stop during the drain, so that the membership can converge.
         """
-        # `chance` takes a probability in percent.
         if not self.workload.is_draining and self.chance(4):
             self._choose_new_target()
         self._start_and_stop()

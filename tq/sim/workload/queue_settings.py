@@ -35,16 +35,10 @@ class QueueOperator(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
-        """The number of changes that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
-        """Send the next queue change, unless a request is still pending.
-
-        Changes with an unknown outcome are repeated first. At the end of the run, all settings are reset once so that
-        every task can finish. Until then, the actor randomly resumes or pauses a queue. In runs that use advanced
-        features, it also sets concurrency and rate limits.
-        """
+        """Send the next change. At the end of the run, all settings are reset so that every task can finish."""
         if self.in_flight:
             return
         if self._to_resend:
@@ -69,16 +63,11 @@ class QueueOperator(Actor):
             self._change(self.random.bytes(16), QUEUES[self.random.below(2)], {name: limit})
 
     def on_disconnect(self) -> None:
-        """Mark the changes that received no response for resending."""
         self._to_resend += self._awaiting_reply
         self._awaiting_reply = []
 
     def _change(self, operation: bytes, queue: str, changes: dict[str, Any]) -> None:
-        """Send a change to a queue's settings, and record it in the history if it pauses or resumes the queue.
-
-        ``operation`` is the ID that makes repeating the request safe. A change that fails with a retryable error is
-        queued in ``_to_resend`` to be sent again.
-        """
+        """Send a change to a queue's settings. ``operation`` is the ID that makes repeating the request safe."""
         change = (operation, queue, changes)
         self._awaiting_reply.append(change)
         if "paused" in changes:
@@ -88,7 +77,6 @@ class QueueOperator(Actor):
             history_key = self.workload.recorder.call(self.name, "queue", queue=queue, paused=changes["paused"])
 
         def on_reply(reply: Any) -> None:
-            """Record a confirmed change, or queue a failed one for resending."""
             self._awaiting_reply.remove(change)
             if history_key is not None and isinstance(reply, m.SetQueueReply):
                 self.workload.recorder.answered(history_key, index=reply.index)

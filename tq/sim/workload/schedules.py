@@ -28,10 +28,7 @@ class ScheduleAdmin(Actor):
         return 0 if self._is_removed else 1
 
     def act(self) -> None:
-        """Create the schedule, occasionally declare it again, and remove it when the run is winding down.
-
-        An unconfirmed request is repeated first, so that changes apply in order.
-        """
+        """Send the next change. An unconfirmed request is repeated first, so that changes apply in order."""
         if self.in_flight:
             return
         if self._pending is not None:
@@ -39,7 +36,6 @@ class ScheduleAdmin(Actor):
         elif self.workload.is_draining:
             if not self._is_removed:
                 self._change(self.random.bytes(16), "remove")
-        # ``chance(1)`` is true in 1% of the calls.
         elif not self._is_created or self.chance(1):
             self._change(self.random.bytes(16), "set")
 
@@ -49,9 +45,6 @@ class ScheduleAdmin(Actor):
         plan = {"expression": f"@every {PERIOD_MS // 1_000}s", "task": encode(TASK), "overlap": "allow"}
 
         def on_reply(reply: Any) -> None:
-            """Record a confirmed change. After a retryable error, the request stays pending and is
-            repeated.
-            """
             is_gone = isinstance(reply, m.ErrorReply) and from_wire(reply.error).code == "NOT_FOUND"
             if isinstance(reply, m.SetCronReply) or is_gone:
                 self._pending = None
