@@ -136,7 +136,6 @@ class Authenticator:
             return
 
         def accept_client(principal: Principal, admin_key: ApiKey | None = None) -> None:
-            """Register the connection, so that it is closed when its credential becomes invalid, and report success."""
             self._register(requester, principal)
             if isinstance(key, Login) and not requester.is_closed:
                 self._logins[requester] = key
@@ -343,8 +342,6 @@ class Authenticator:
 
     def on_state_replaced(self) -> None:
         """Close the connections whose API key is no longer valid, after a snapshot has replaced this node's state."""
-        # The snapshot may have revoked any stored key. Clients without a key, or with a key from the admin key file,
-        # are unaffected.
         self.on_keys_changed([key_id for key_id in self._requesters if key_id not in {*KEYLESS_IDS, FILE_ADMIN_ID}])
 
     def recheck_admin_keys(self) -> None:
@@ -426,7 +423,6 @@ class Authenticator:
         }
 
     def merge_last_used(self, peer_last_used: dict[str, int]) -> None:
-        """Update the time at which each API key was last used with another node's times, keeping the later one."""
         for key_id, used_ms in peer_last_used.items():
             self._last_used_ms[key_id] = max(used_ms, self._last_used_ms.get(key_id, 0))
 

@@ -186,12 +186,11 @@ def unknown_task_error(id: bytes) -> NotFound:
 
 
 def check_new_id(requester: Requester, id: bytes, promise: task_spec.Spec | None = None) -> None:
-    """Raise InvalidRequest if an API key that is restricted to some queues tries to use a reserved ID for something
-    new.
+    """Raise InvalidRequest if a restricted API key tries to use a reserved ID for something new.
 
-    A promise (an approval or callback) that has a key gets a reserved ID, which is derived from its queue, type and
-    key. Without this check, the caller could occupy the ID of a promise in a queue that it may not see. A reserved ID
-    is allowed only if it is derived from ``promise``, the task that is being created.
+    A promise that has a key gets a reserved ID, which is derived from its queue, type and key. Without this check, the
+    caller could occupy the ID of a promise in a hidden queue. A reserved ID is allowed only if it is derived from
+    ``promise``, the task that is being created.
     """
     if requester.principal.queues.is_unrestricted or not id.startswith(task_spec.PROMISE_ID_PREFIX):
         return
@@ -228,12 +227,7 @@ def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Item
 
 
 def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
-    """Rewrite one outcome that a worker reported, so that tasks outside its API key's queues appear not to exist.
-
-    Two outcomes can refer to other tasks. FOLLOW delegates the task's result to another task, and becomes a permanent
-    failure if that task is hidden. WAIT suspends the task until other tasks finish, and each hidden ID in it is
-    replaced with an ID that no task has.
-    """
+    """Rewrite an outcome that refers to other tasks: FOLLOW delegates to one, and WAIT and LIMITED can await some."""
     id, fence, outcome, body = item
     if outcome == FOLLOW:
         target_id = FollowBody(*body).delegate_id

@@ -100,8 +100,7 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         return frozenset(map(content_hash, task_spec.parse_valid(specs).values()))
 
     def filter_item(item: Any) -> Any:
-        """Return one task's submission result, or a generic conflict if the result would reveal a task in a hidden
-        queue.
+        """Return a result, or a generic conflict if the result would reveal a hidden task.
 
         A result is ``[outcome, state, id, error]``, or the short form 0, which contains nothing to hide.
         """
@@ -117,9 +116,7 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         elif (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is not None:
             is_hidden = not is_tombstone_visible(txn, requester, id)
         elif outcome == SubmitOutcome.DUPLICATE and tombstone is not None:
-            # The submission duplicates a purged task whose queue is not known, so "duplicate" is reported in any case.
-            # The state and ID are included only if the purged task's content hash matches a task in this request,
-            # because that proves that the purged task was in one of the caller's queues.
+            # The purged task's queue is unknown, so only a matching content hash reveals its state and ID.
             return item if tombstone.content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True
@@ -129,10 +126,7 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
 
 
 def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
-    """Return the error to send to a caller that failed to complete a promise (an approval or callback).
-
-    The promise's ID may belong to a task in a queue that the caller's API key may not see. Conflict and NotFound errors
-    then become a generic conflict that reveals nothing about that task.
+    """Return the error for a caller that failed to complete a promise, without revealing a hidden task.
 
     NotFound is kept if the ID belongs to a purged task with exactly the content of ``promise``. The content includes
     the queue, so that task was in the caller's own queue.

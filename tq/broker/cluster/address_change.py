@@ -48,7 +48,6 @@ class AddressAnnouncer:
         self._address_book = context.router.address_book
         self._check_format = check_format
         self._next_announce_ms = 0
-        # This node's item in the list of cluster nodes, or None if it is not listed.
         own_entry = self._address_book.own_entry
         self._encoded_own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
         # A difference from the saved address means that the node has moved.

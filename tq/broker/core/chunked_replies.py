@@ -157,12 +157,7 @@ class ChunkedReplies:
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run the first chunks of a new job immediately. If the job is then still unfinished, queue it and return True.
-
-        The job is queued without running if the client has too much unread output, or if this iteration of the event
-        loop has used up its budget for immediate work. A job that finishes costs 1 unit of that budget, and each full
-        chunk costs ``SHORT_REPLIES_PER_TURN`` units.
-        """
+        """Run a new job's first chunks if the budget allows. If it is then unfinished, queue it and return True."""
         if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
                 has_more = _advance(chunks)
@@ -199,8 +194,6 @@ class UnreadReplies:
         total, now_ms = 0, self._clock.monotonic_ms()
         for requester, (unread_bytes, _since_ms) in list(self._readers.items()):
             total += requester.unsent_bytes
-            # A client with little unread output no longer needs to be tracked. For any other client, a changed amount
-            # counts as progress.
             if requester.unsent_bytes <= LARGE_BYTES:
                 del self._readers[requester]
             elif requester.unsent_bytes != unread_bytes:

@@ -120,7 +120,6 @@ class Connection:
     # ---- output ------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> bool:
-        """Queue a message for the next ``flush``. Return False if the connection is closed."""
         if self.is_closed:
             return False
         if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
@@ -138,11 +137,9 @@ class Connection:
         return True
 
     def accept_hello(self, reply: HelloReply) -> None:
-        """Admit the client and send the reply to its HELLO. Raise Backpressure if the connection limit is reached."""
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
-            # The server sets this callback to enforce its connection limit.
             self.admit()
         if self.is_crowded:  # Leave the remaining connections to clients that cannot use another node.
             reply = attrs.evolve(reply, features=[feature for feature in reply.features if feature != LEADER])
@@ -198,12 +195,7 @@ class Connection:
     def send_grants(
         self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
     ) -> None:
-        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
-
-        The leases are tracked until the reply is written, so that they can be released if the connection closes first.
-
-        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
-        """
+        """Reply to a worker's claim with the tasks that were leased to it (``grants``)."""
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
@@ -235,7 +227,6 @@ class Connection:
             if sent < len(data):
                 self._unsent.appendleft(memoryview(data)[sent:])  # A view avoids copying the rest on every try.
                 break
-        # Task assignments that were written completely no longer need to be released if the connection closes.
         while self._unsent_grants and self._unsent_grants[0][0] <= self._sent_bytes:
             self._unsent_grants.popleft()
         if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:

@@ -25,7 +25,6 @@ class NodeContext:
 
     Attributes:
         cluster_id: The ID of this node's cluster (``raft/membership/bootstrap.py``).
-        send: Queues a message for another node.
         new_background: Creates a runner for work that would block the event loop.
         id: This node's ID.
         peer_ids: The IDs of the other members. This is a live view that follows membership changes.
@@ -61,9 +60,6 @@ class NodeContext:
         return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
-        """Wake the loop that runs the Raft node, so that it handles new work without waiting for its next timer.
-
-        The code that runs the loop installs the ``node.wake`` callback. Without that callback, this does nothing.
-        """
+        """Wake the loop that runs the Raft node, if there is one, so that it need not wait for its next timer."""
         if self.node.wake is not None:
             self.node.wake()

@@ -16,7 +16,6 @@ class Principal:
     Attributes:
         name: The key's human-readable name.
         key: The key's ID, or None if the principal has no key in the replicated state.
-        permissions: What the client may do.
         queues: The queues that the client can see. All others are hidden from it.
         rate: The limit on submitted tasks and other requests per second, or None.
         secret_hash: The hash of the secret that the client presented. It is empty if another node verified the secret.

@@ -37,10 +37,9 @@ def check_batch_bytes(field: str, size: int, item_name: str) -> None:
 
 
 def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
-    """Raise PayloadTooLarge if the encoded tasks (``specs``) contain more than ``VALUES_MAX`` CBOR values in total.
+    """Raise PayloadTooLarge if ``specs``, which total ``size`` bytes, contain more than ``VALUES_MAX`` CBOR values.
 
-    Every node must decode these tasks, and a huge number of tiny values would block it for seconds. ``size`` is the
-    tasks' total size in bytes. The values of a small request are not counted.
+    Every node must decode these tasks, and a huge number of tiny values would block it for seconds.
     """
     if size > VALUES_CHECK_MIN_BYTES:
         try:

@@ -54,8 +54,7 @@ class KeyValueHandlers:
 
     @handles(m.ChangeNotes)
     def change(self, requester: Requester, message: m.ChangeNotes) -> None:
-        """Validate the size of a batch of key-value writes, propose it to the Raft log, and reply with each write's
-        result.
+        """Propose a batch of key-value writes, and reply with each write's result.
 
         A write may have a rank, an integer that keeps it from overwriting a value with a higher rank. The request lists
         the ranks separately, whereas the log command expects each rank at the end of its write.
@@ -152,8 +151,7 @@ class KeyValueHandlers:
 
     def _wake(self, waiter: KeyWaiter) -> None:
         self._remove_waiter(waiter)
-        # A new read is rejected if too many large responses are being sent. This read skips that check, because it was
-        # already accepted under the limit on waiting reads.
+        # This read was already accepted under the limit on waiting reads.
         self._reply(waiter.requester, waiter.message, skip_limit=True)
 
     def _remove_waiter(self, waiter: KeyWaiter) -> None:
@@ -169,10 +167,6 @@ class KeyValueHandlers:
                 del self._waiters_by_key[key]
 
     def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
-        """Send the values of the requested keys, reading them in chunks so that other clients are served in between.
-
-        With ``skip_limit``, the read is not rejected even if too many large responses are in progress.
-        """
         self._replica.chunked_replies.reply(
             requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )

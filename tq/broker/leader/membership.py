@@ -118,7 +118,6 @@ class MembershipManager:
             self._node_replacement.replace(name, self._repair.prepare(name), done, is_repair=True)
             return
         self._check_no_change_pending()
-        # Only a limited number of such requests may be waiting to be committed.
         self._node_replacement.check_capacity()
         record = self._node.membership.records.get(name)
         index = self._node.membership.list_index  # A repeated request waits for the entry of the earlier one.
@@ -152,7 +151,6 @@ class MembershipManager:
         record = node.membership.records.get(name)
         index = node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is not None and record.state is not MemberState.LEAVING:
-            # Every node must run a version that supports membership changes.
             self._check_format()
             self._check_quorum_without(name)
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.

@@ -88,7 +88,6 @@ class NodeReplacement:
         already, so this also checks immediately.
         """
         self._waiting.append((name, incarnation, index, done))
-        # Run the Raft node's loop, which replicates the entry.
         self._wake()
         self.run_once()
 

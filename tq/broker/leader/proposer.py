@@ -76,11 +76,7 @@ class Proposer:
     def __init__(
         self, node: Node, log_time: LogTime, format_gate: FormatGate, pipeline: Pipeline, wake: Callable[[], None]
     ) -> None:
-        """Create an empty queue.
-
-        ``log_time`` timestamps the entries, and ``format_gate`` reports which log formats all voters can read. ``wake``
-        schedules the next iteration of the node's loop, which proposes the queued commands.
-        """
+        """``wake`` schedules the next iteration of the node's loop, which proposes the queued commands."""
         self.before_entry: Callable[[], None] = lambda: None
         self._is_forming_entry = False
         self.can_hold: Callable[[Command], bool] = lambda _command: False

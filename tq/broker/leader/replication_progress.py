@@ -45,11 +45,9 @@ class FollowerProgress:
     samples: deque[ProgressSample] = attrs.field(factory=lambda: deque(maxlen=WINDOW_SAMPLES + 1))
 
     def add_sample(self, missing_bytes: int | None, grown_bytes: int, now_ms: int) -> None:
-        """Record how many bytes the follower still lacks, and derive how many it has received since the previous
-        sample.
+        """Record how many bytes the follower still lacks, and derive how many it has received.
 
-        ``missing_bytes`` is None while the follower's snapshot is being created. ``grown_bytes`` is how much the
-        leader's log has grown since the previous sample.
+        ``grown_bytes`` is how much the leader's log has grown since the previous sample.
         """
         if self.missing_bytes is not None and missing_bytes is not None:
             arrived_bytes = self.missing_bytes + grown_bytes - missing_bytes
@@ -109,7 +107,6 @@ class ReplicationProgress:
         journal = self._node.journal
         grown_bytes, self._sampled_index = journal.bytes_after(self._sampled_index), journal.durable_index
         missing_by_peer = self._node.missing_bytes()
-        # Start tracking the followers that have fallen behind, and forget those that have caught up.
         self._followers = {peer: self._followers.get(peer) or FollowerProgress() for peer in missing_by_peer}
         for peer, missing_bytes in missing_by_peer.items():
             self._followers[peer].add_sample(missing_bytes, grown_bytes, now_ms)

@@ -110,6 +110,5 @@ class LeadershipTransfer:
         """Start a transfer to ``target``, or to the most up-to-date eligible node, and return the chosen node."""
         target = self._node.transfer_leadership(target, among=eligible)
         self._log.info("transferring leadership", to=target, reason=reason)
-        # Run the Raft node's loop, which carries out the transfer.
         self._wake()
         return target

@@ -53,15 +53,12 @@ def is_rebuilt(disk: Disk, node_id: str) -> bool:
 def begin(
     disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None, incarnation: bytes | None = None
 ) -> tuple[bytes, str | None]:
-    """Reset a data directory so that its node can join a cluster again: write a new identity and move the old files
-    aside.
+    """Write a new identity and move the old files aside, so that the node can join a cluster again.
 
-    The files move to a ``lost-N`` subdirectory. Calling this again after an interruption completes the work. With a
-    ``cluster_id``, a broker can start on the directory and waits to be added to that cluster. Raises OSError if the
-    disk fails. The new ``incarnation`` defaults to a random one.
+    With a ``cluster_id``, a broker can start on the directory and waits to be added to that cluster. ``incarnation``
+    defaults to a random one. Raises OSError if the disk fails.
 
-    Returns:
-        The directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
+    Return the directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
     """
     record = bootstrap.read_identity(disk)
     # A joining node's identity that was never admitted means that an earlier call has already written it.
@@ -82,7 +79,6 @@ def begin(
     incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id, incarnation)
     for name in to_move:
         destination = f"{lost_directory}/{name}"
-        # Never overwrite a file that is already there.
         while disk.exists(destination):
             destination += "~"
         disk.rename(name, destination)
@@ -93,13 +89,9 @@ def begin(
 
 
 def resume(disk: Disk, random: Random) -> None:
-    """Finish moving the old files aside, if the reset of this data directory was interrupted.
+    """Finish an interrupted reset. Raises StorageFailed if the disk fails.
 
-    A reset first writes a new identity, which says that the node is waiting to be added to the cluster. It then moves
-    the old files. A waiting node that still has data was therefore interrupted between those steps.
-
-    Raises:
-        StorageFailed: The disk failed.
+    A reset writes the identity before it moves the files, so a waiting node that still has data was interrupted.
     """
     try:
         record = bootstrap.read_identity(disk)

@@ -189,8 +189,7 @@ def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
 
 
 def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
-    """Move a node's files back from the ``lost-N`` subdirectory into which ``rebuild.begin`` moved them, after a failed
-    restore.
+    """Undo ``rebuild.begin`` after a failed restore.
 
     ``names`` lists the directory's original entries. ``old_identity`` is the original content of its identity file.
     That file is restored after the data, so that no broker can start on an incomplete directory.
@@ -309,8 +308,7 @@ def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> 
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
-    # Fencing tokens derive from log indexes, so the new log must start above every index of the old cluster. No log
-    # grows by an entry per microsecond, so the Unix time in microseconds is high enough.
+    # No log grows by an entry per microsecond, so this is above every index of the old cluster.
     last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
     # Each session is closed by its own entry. These entries take the indexes just below ``last_index``.

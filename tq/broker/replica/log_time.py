@@ -15,8 +15,6 @@ from tq.system import Clock
 
 
 class LogTime:
-    """The clock for the timestamps of Raft log entries, which never runs backwards."""
-
     def __init__(self, clock: Clock, start_ms: int, offsets_ms: Callable[[], Iterable[int]] = lambda: ()) -> None:
         """Create the clock, starting at ``start_ms``, the timestamp of the last applied log entry.
 

@@ -118,7 +118,6 @@ class PubSub:
         if not topics:
             requester.send(m.HearReply(message.rid, message.after, []))
             return
-        # Register a new subscriber, or register one again with its new topics and its buffered messages.
         if message.ear not in self._subscribers:
             subscriber = self._add_subscriber(
                 Subscriber(message.ear, topics, message.after)

@@ -67,21 +67,14 @@ class WaitRegistry:
     def wait_for_signal(
         self, id: bytes, name: str, wait_ms: int, callback: Callable[[bool], None]
     ) -> Callable[[], object]:
-        """Call ``callback`` once: with True when task ``id`` is sent the signal ``name``, or with False after
-        ``wait_ms``.
-
-        Returns a function that cancels the wait.
-        """
+        """Like ``wait_for_task``, but wait until the task is sent the signal ``name``."""
         return self._wait_for(self._by_task, (id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
         self._finish_all(self._by_task, (id, name), True)
 
     def wait_for_values(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
-        """Call ``callback`` once: with True when the task sets a value or finishes, or with False after ``wait_ms``.
-
-        Returns a function that cancels the wait.
-        """
+        """Like ``wait_for_task``, but also stop waiting when the task sets a value."""
         return self._wait_for(self._by_values, id, wait_ms, callback)
 
     def on_values_written(self, ids: Iterable[bytes]) -> None:
@@ -98,10 +91,7 @@ class WaitRegistry:
         return lambda: self._remove(table, key, wait)
 
     def wait_for_index(self, index: int, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
-        """Call ``callback`` once: with True when ``index`` is applied, or with False after ``wait_ms``.
-
-        Returns a function that cancels the wait.
-        """
+        """Like ``wait_for_task``, but wait until the entry ``index`` is applied."""
         wait = self._create(callback)
         if index not in self._by_index:
             self._by_index[index] = {}
@@ -127,11 +117,10 @@ class WaitRegistry:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
     def on_state_replaced(self, index: int) -> None:
-        """Update the waits after this node has installed a snapshot from the leader, which covers the log up to
-        ``index``.
+        """Update the waits after a snapshot has replaced the log up to ``index``.
 
-        The node never applied the entries that the snapshot replaces, so any task may have finished unnoticed. All
-        waits for tasks and signals therefore end, and their callers check the state again.
+        Any task may have finished unnoticed. All waits for tasks and signals therefore end, and their callers check the
+        state again.
         """
         for table in (self._by_task, self._by_values):
             for id in list(table):

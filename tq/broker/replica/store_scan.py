@@ -23,8 +23,6 @@ STEP_BYTES_MIN: Final = 256 * limits.KIB
 
 
 class StoreScan:
-    """Schedules and runs the steps of the scan."""
-
     def __init__(self, context: NodeContext) -> None:
         self._store, self._clock, self._log = context.store, context.clock, context.log
         self._background = context.new_background()

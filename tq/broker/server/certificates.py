@@ -121,13 +121,9 @@ class CertificateMonitor:
         return versions
 
     def _load(self) -> tuple[SSLContext | None, tuple[SSLContext, SSLContext] | None, dict[str, float], list[str]]:
-        """Read the certificate files, and return four values.
+        """Return the TLS contexts for clients and for peers, the expiry times, and reasons why others may reject them.
 
-        - The TLS context for connections from clients, or None if they do not use TLS.
-        - The two TLS contexts for connections between nodes, one per direction, or None if there are no such TLS
-          connections.
-        - The expiry time of each certificate.
-        - The reasons why clients or other nodes may reject the certificates.
+        The contexts are None for connections that use no TLS.
         """
         problems: list[str] = []
         has_peers = self._peers is not None and self._config.tls.is_enabled
@@ -136,7 +132,6 @@ class CertificateMonitor:
         return client_context, peer_contexts, self._read_expiry_times(), problems
 
     def _read_expiry_times(self) -> dict[str, float]:
-        """Return when each configured certificate expires, as a Unix time, by the name of its setting."""
         files = self._config.tls
         expiry_times_s = {}
         # A CA file means that TLS between nodes is configured, so the node has a certificate too.

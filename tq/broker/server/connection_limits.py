@@ -62,18 +62,12 @@ def raise_open_file_limit() -> None:
 
 
 def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> ConnectionBudget:
-    """Divide the process's file descriptors among client connections, unfinished handshakes and health check
-    connections.
+    """Divide the file descriptors that files and peers leave among clients, handshakes and health checks.
 
-    Descriptors for the broker's own files and for its ``peer_count`` peers are reserved first. Health checks get up to
-    an eighth of the rest, and handshakes up to a quarter. Clients get what remains, but at most ``clients_max``.
-
-    Raises:
-        ConfigError: There are too few descriptors to run a broker.
+    Raises ConfigError if there are too few descriptors to run a broker.
     """
     # A node with peers also needs descriptors for its connections to them, and for peers that are still authenticating.
     needed = FILES_MAX + (limits.PEER_UNAUTHENTICATED_MAX + PEER_CONNECTIONS * peer_count if peer_count else 0)
-    # If the limit is high, reserve more than is needed: a quarter of it, up to ``RESERVED_DESCRIPTORS``.
     available = descriptors - max(needed, min(RESERVED_DESCRIPTORS, descriptors // 4))
     health = max(HEALTH_CONNECTIONS_MIN, min(HEALTH_CONNECTIONS_MAX, available // 8))
     handshakes = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, available // 4))
@@ -158,7 +152,6 @@ class ConnectionLimits:
             raise Backpressure("this broker has reached its connection limit (limits.connections_max)", retry_after=1)
         del self._handshaking[connection]
         self._admitted.add(connection)
-        # The connection can be evicted later if it never sends a request.
         self._idle_since_s[connection] = now_s
 
     def remove(self, connection: Connection) -> None:
@@ -194,7 +187,6 @@ def _host_of(peer: str) -> str:
 
 def _evict(connection: Connection) -> None:
     reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
-    # A client that has completed its handshake (OPEN) receives GOAWAY. Any other client gets a retryable error.
     if connection.protocol.state is State.OPEN:
         connection.send(GoAway(reason, None))
     else:

@@ -27,11 +27,7 @@ async def tick_loop(broker: Broker) -> None:
 
 
 async def _sleep_until_tick(broker: Broker) -> None:
-    """Sleep for ``TICK_MS``, the interval between two runs of the broker's periodic work.
-
-    A fast rate limit can allow another task to start sooner than that. The sleep is interrupted at each such time, to
-    unblock the waiting tasks.
-    """
+    """Sleep for ``TICK_MS``, but wake up whenever a fast rate limit allows another task to start."""
     remaining_ms: float = periodic.TICK_MS
     while (wait_ms := broker.rate_limit_delay_ms()) < remaining_ms:
         await trio.sleep(wait_ms / 1000)

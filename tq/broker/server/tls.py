@@ -109,7 +109,6 @@ def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLCon
     files = CertificateFiles.for_nodes(tls)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Any certificate from the cluster's CA is accepted. A node proves its identity inside the connection.
     client.check_hostname = False
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -88,7 +88,6 @@ class Statistics:
         self.queue_summary = QueueSummaryCache(replica, context.clock)
         # Run times and the queue summary are measured periodically. This is the monotonic time of the next refresh.
         self._next_refresh_ms = 0
-        # The refresh in progress, as a generator that ``run_once`` advances by one step at a time.
         self._refresh_job: Iterator[None] = iter(())
 
     def run_once(self) -> None:

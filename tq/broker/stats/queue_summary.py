@@ -67,8 +67,6 @@ class QueueSummary:
 
 
 class QueueSummaryCache:
-    """A cache of the state of all queues, which rereads only the queues that have changed."""
-
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._applier = replica.applier
         self._log_time = replica.log_time
@@ -86,7 +84,6 @@ class QueueSummaryCache:
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
         self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
-        # The generator of the refresh that is in progress, or None.
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
@@ -111,12 +108,7 @@ class QueueSummaryCache:
         return self._summary
 
     def _is_stale(self, min_index: int) -> bool:
-        """Return whether the cached summary must be refreshed before it is returned to a caller.
-
-        It must be refreshed if it may not reflect the log entry ``min_index``, or if it is at least ``CACHE_MS`` old. A
-        younger summary is also refreshed if entries were applied since, provided that few queues have changed, because
-        the refresh is then cheap.
-        """
+        """Return whether the cached summary must be refreshed. A refresh of a few changed queues is cheap."""
         summary = self._summary
         if summary.start_index < min_index or self._clock.monotonic_ms() - summary.created_ms >= CACHE_MS:
             return True
@@ -145,9 +137,6 @@ class QueueSummaryCache:
         return self._changed_queues
 
     def _refresh(self) -> Iterator[None]:
-        """Read the changed queues again in chunks, update the age of each queue's oldest task, and store the new
-        summary.
-        """
         self._refresh_count += 1
         generation, start_index, created_ms = (
             self._refresh_count,

@@ -118,13 +118,7 @@ class RunTimes:
             del self._by_queue[queue]
 
     def _add(self, task: t.Task, weight: int, *, has_type_row: bool) -> None:
-        """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times.
-
-        The task is added to the series for all queues (``TOTAL``), to its own queue's series if that queue has its own
-        charts, and to its type's series if ``has_type_row`` is set. Each series keeps one pair of histograms per time
-        interval, and drops its oldest interval when it is full.
-        """
-        # Each series is a pair: its histograms by time interval, and the length and number of those intervals.
+        """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times."""
         series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
         for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
             by_time_span = self._by_queue.setdefault(queue, {HOUR: {}, DAY: {}})

@@ -77,17 +77,14 @@ class _Resolution:
         self.current_step: int | None = None
 
     def advance_to(self, step: int, gauges: array[int]) -> None:
-        """Make ``step`` the current time step. The ring buffer slots of the new steps still hold old counts, so clear
-        them.
+        """Make ``step`` the current time step, and clear the old counts from the slots of the new steps.
 
-        ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These two values are stored
-        for the step that was current until now, and for each new step.
+        ``gauges`` is stored for the step that was current until now, and for each new step.
         """
         if self.current_step is None:
             self.current_step = step
             self.rings[TOTAL] = _Ring(step, self.step_count)
         total_counts = self.rings[TOTAL].counts
-        # Each time step has a slot with one value per series. The gauges are the slot's last values.
         offset = self.slot_offset(self.current_step)
         total_counts[offset + FIRST_GAUGE : offset + len(SERIES)] = gauges
         for skipped_step in range(max(self.current_step + 1, step - self.step_count + 1), step + 1):
@@ -148,7 +145,6 @@ class TimeSeries:
     """This node's task counts over the last hour and the last day, for charts."""
 
     def __init__(self, pending_count: Callable[[], int]) -> None:
-        """``pending_count`` returns the current number of pending tasks."""
         self._pending_count = pending_count
         self.oldest_ms = 0  # The age of the oldest ready task at the last measurement.
         # The ring buffers for the last hour (index ``HOUR``) and the last day (index ``DAY``).
@@ -186,7 +182,6 @@ class TimeSeries:
         self._until_ms = self._since_ms + step_ms
 
     def _flush(self) -> None:
-        """Move the buffered event counts into the ring buffers."""
         for (kind, queue), count in self._buffered.items():
             # One of the ring buffers is that of the total. A new queue has missed no events, so it is tracked from time
             # 0.
@@ -209,7 +204,6 @@ class TimeSeries:
         return queue in self._resolutions[HOUR].rings
 
     def add_marker(self, time_ms: int, kind: str, **facts: str | int | None) -> None:
-        """Record an event that may explain a change in the charts, such as a new leader."""
         self._marks.append([time_ms, kind, facts])
 
     def on_state_replaced(self) -> None:
@@ -253,8 +247,7 @@ class TimeSeries:
         current_step = resolution.current_step
         if current_step is None:
             return {}
-        # The counts are kept per ten-second time step, in a ring buffer for each queue. The current step is unfinished,
-        # so add up the steps before it. A step's slot has one value for each series.
+        # The current step is unfinished, so add up the steps before it.
         offsets = [resolution.slot_offset(step) for step in range(current_step - LAST_MINUTE_STEPS, current_step)]
         reported_series = [SERIES.index(name) for name in ("submitted", "completed", "failed")]
         return {

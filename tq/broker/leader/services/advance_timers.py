@@ -47,9 +47,7 @@ class TimerService:
         self._due_ms: float = 0  # The time of the earliest timer of any kind.
 
     def run_once(self) -> None:
-        """Propose an ``Advance`` command for each kind of timer that is due and has none in flight."""
         now_ms, index = self._now_ms(), self._applied_index()
-        # Only an applied entry can change the timers, so the cached due time is valid while the index is unchanged.
         if index == self._checked_index and now_ms < self._due_ms:
             return
         first_ms = math.inf
@@ -85,8 +83,6 @@ class TimerService:
         """
         command = Advance(int(kind), _slice_size(kind), self._random.below(1 << 32))
         try:
-            # After the command come its cost in operations, its approximate size in bytes, and the callback for its
-            # result.
             self._propose(
                 command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )

@@ -54,8 +54,6 @@ class IncrementalService:
         if command is None:
             return
         try:
-            # `_operations` and `COMMAND_BYTES` estimate the slice's work and size, which limit what shares its log
-            # entry.
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
         except (Backpressure, NotLeader):
             return  # The next tick tries again.
@@ -68,8 +66,7 @@ class IncrementalService:
 
 
 def next_job_step(txn: ReadTxn) -> JobStep | None:
-    """Return a command that processes the next batch of tasks of a bulk operation (*job*), or None if none is
-    unfinished.
+    """Return a command for the next slice of a bulk operation (*job*), or None if none is unfinished.
 
     The oldest job always goes first, because interleaving several jobs would only slow each one down.
     """

@@ -51,12 +51,7 @@ class NameCollector:
         self._has_warned = False
 
     def run_once(self) -> None:
-        """Start or continue a garbage collection (sweep) of unused queue and task type names, if one is needed.
-
-        A cluster can have only ``NAMES_MAX`` names of each kind. A sweep starts when commands are waiting because their
-        new names do not fit. It also starts when the number of names has grown halfway from the last sweep's result to
-        that limit. Sweeps are separated by a pause, which is shorter while commands are waiting.
-        """
+        """Start or continue a sweep, if one is needed."""
         self._name_admission.reject_expired()
         # ``_name_admission`` is truthy while commands are waiting.
         paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
@@ -92,12 +87,7 @@ class NameCollector:
         self._is_in_flight = True
 
     def _on_applied(self, result: object) -> None:
-        """Handle the result of one command of a garbage collection (sweep) of unused queue and task type names.
-
-        ``result`` is False if the sweep is unfinished, so its next command is proposed. Otherwise the sweep has
-        finished or failed, and a pause begins before the next sweep. Commands that were waiting because their new names
-        exceeded the cluster's limit are then tried again.
-        """
+        """Continue the sweep if ``result`` is False. Otherwise it has finished or failed, and a pause begins."""
         self._is_in_flight = False
         if result is False:
             self._propose_step()
