@@ -63,9 +63,8 @@ class Candidate:
     ) -> None:
         """Respond to a prevote or vote request, count a granted prevote or vote, or obey the leader's TimeoutNow.
 
-        The node has already applied Raft's term rules to the message. While this node has a live leader, it grants
-        neither prevotes nor votes, unless that leader requested the election to transfer its leadership. A received
-        vote counts only after this node's vote for itself is synced to disk.
+        The node has already applied Raft's term rules to the message. A received vote counts only after this node's
+        vote for itself is synced to disk.
         """
         syncobj = self._syncobj
         match message:

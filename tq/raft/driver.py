@@ -86,9 +86,7 @@ class Wakeup:
         self._alarm_scope.cancel()
 
     def _notify(self) -> None:
-        """Wake the waiting task, or remember the notification if no task is waiting. Call this on the event loop's
-        thread.
-        """
+        """Like ``notify``, but only for the event loop's thread."""
         if self._waiter is None:
             self._has_pending_notification = True
         else:

@@ -69,8 +69,7 @@ class Follower:
             self.first_leader_commit = None
 
     def get_catch_up_index(self, commit_index: int) -> int | None:
-        """Return the log index that this follower must apply before it counts as caught up, or None if that is not
-        known yet.
+        """Return the index that this follower must apply before it counts as caught up, or None if that is unknown.
 
         The target is the commit index that the leader reported when it first made contact. A new leader's commit index
         may be too low until an entry of its own term is committed. The result is therefore None until then, and is
@@ -93,11 +92,6 @@ class Follower:
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Validate an append of the current term, and write its new entries to the journal.
 
-        The response is a rejection if the log lacks the preceding entry. Conflicting entries are truncated, but if a
-        disk sync is in progress, the message is deferred until it ends. An acknowledgement is sent immediately only if
-        it has news for the leader (newly synced entries, or a new heartbeat round for linearizable reads) or a
-        keepalive is due.
-
         Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
         sync.
 
@@ -117,7 +111,6 @@ class Follower:
             return Reject(self.term, message.sequence, self._read_round, wall_ms, message.prev_index, self.match_index)
         first_new_index = self._find_first_new_index(message)
         message_last_index = message.prev_index + len(message.entries)
-        # If the first new entry's index is already in use, the log conflicts with the leader's from there on.
         has_conflict = first_new_index <= message_last_index and first_new_index <= journal.last_index
         if has_conflict:
             if journal.is_syncing:

@@ -185,11 +185,7 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send an empty append to each peer that needs one.
-
-        A peer needs one after a heartbeat interval without messages, shortly after the commit index has advanced, and
-        when a linearizable read is waiting for the peers to confirm this node's leadership (a new ``read_round``).
-        """
+        """Send an empty append to each peer that needs one."""
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -284,11 +280,7 @@ class Leader:
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Process an acknowledgement, and return whether there are now entries to commit or send.
-
-        The peer's match index advances. If flow control had paused the peer, sending resumes once its unacknowledged
-        data is below half of the limits.
-        """
+        """Process an acknowledgement, and return whether there are now entries to commit or send."""
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(

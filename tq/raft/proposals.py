@@ -42,12 +42,10 @@ class ProposalQueue:
 
     def add_membership(self, term: int, payload: bytes) -> tuple[int, int]:
         """Queue a membership entry, and return its future (term, index)."""
-        # This payload needs no prefix, so it is both the data that counts against the limits and the entry itself.
         return self._add(term, payload, payload)
 
     @property
     def has_membership(self) -> bool:
-        """Whether a membership entry is queued for the next tick."""
         return any(map(is_membership_entry, self.queued))
 
     @property
@@ -62,11 +60,7 @@ class ProposalQueue:
         )
 
     def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:
-        """Queue ``payload`` for the log, and return the (term, index) that it will have.
-
-        ``data`` is the part of the payload that counts against the size limits. Raises InvalidRequest if it is empty or
-        too large, and Backpressure if too many proposals are uncommitted.
-        """
+        """Queue ``payload``. ``data`` is the part of it that counts against the size limits."""
         size = len(data)
         if not 1 <= size <= limits.ENTRY_BYTES_MAX:
             raise InvalidRequest.of("entry", f"{size} bytes", f"it must have 1 to {limits.ENTRY_BYTES_MAX} bytes")

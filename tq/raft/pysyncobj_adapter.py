@@ -207,7 +207,6 @@ class SyncObjAdapter:
             # step.
             self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
         self._library_time_s = self._last_tick_s + _CLOCK_OFFSET_S
-        # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:

@@ -25,8 +25,7 @@ class ReadIndexQueue:
         self._results: list[ReadResult] = []
 
     def add(self, index: int, round_: int, confirmed_round: int) -> int:
-        """Register a linearizable read at commit index ``index``, and return a number (ticket) that identifies its
-        result.
+        """Register a read at commit index ``index``, and return the ticket that identifies its result.
 
         The read completes once a majority has responded to heartbeat round ``round_``. ``confirmed_round`` is the
         latest round for which that has already happened.
@@ -39,9 +38,7 @@ class ReadIndexQueue:
         return self._last_ticket
 
     def confirm(self, confirmed_round: int) -> None:
-        """Complete the reads that wait for a heartbeat round up to ``confirmed_round``, which a majority has responded
-        to.
-        """
+        """Complete the reads that wait for a heartbeat round up to ``confirmed_round``."""
         while self._waiting:
             ticket, index, round_ = self._waiting[0]
             if round_ > confirmed_round:

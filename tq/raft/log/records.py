@@ -166,24 +166,18 @@ class SegmentScan:
 
     @property
     def last_index(self) -> int:
-        """The index of the last valid entry."""
         return self.header.base_index + len(self.offsets)
 
     @property
     def last_term(self) -> int:
-        """The term of the segment's last entry or, if it is empty, of the entry before the segment (the base entry)."""
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
 def scan_segment(file: File) -> SegmentScan:
-    """Read a segment file up to its first invalid record, and return the offsets, terms and indexes of the valid ones.
+    """Read a segment up to its first record that is invalid or out of sequence. Raises BadHeader or OSError.
 
-    The file is read in large blocks, called windows. A record may fail to decode only because it extends past the
-    current window. Its length field shows whether that is the case, and a new window is then read from
-    the start of the record.
-
-    The scan ends at a record that fails to decode for any other reason. It also ends at a record whose index or term is
-    out of sequence. Raises BadHeader or OSError.
+    The file is read in large blocks, called windows. If a record fails to decode only because it extends past the
+    current window, a new window is read from the start of the record.
     """
     size = file.size()
     header = SegmentHeader.decode(file.read(0, HEADER_BYTES))

@@ -100,7 +100,6 @@ class MembershipList:
     @property
     def rejoining(self) -> list[str]:
         """The members whose data directory was replaced, and that regain their vote in the next list."""
-        # A record's ``state`` is the role that the member should reach, so these members do not vote yet but should.
         return [id for id in self.non_voters if self.records[id].state is MemberState.VOTER]
 
     @property
@@ -146,15 +145,11 @@ def unpack(data: bytes) -> MembershipList:
     """
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
-            # ``_parse_list`` takes the form of a log entry: ``[voter ids, records]``, or only the voter ids.
             return _parse_list([ids, *rest] if rest else ids, index)
     raise ValueError("the value is not a list of voters")
 
 
 def _parse_list(body: object, index: int) -> MembershipList:
-    """Build the membership list of log entry ``index`` from decoded CBOR: [voter ids, records], or only the voter
-    ids.
-    """
     match body:
         case [list(ids), dict(rows)]:
             return MembershipList(

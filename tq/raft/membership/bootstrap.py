@@ -228,7 +228,6 @@ class Identity:
         self.is_peer_removed: Callable[[str, int], bool] | None = None
         self.on_change: Callable[[], None] | None = None
         self.on_conflict_change: Callable[[], None] | None = None
-        # A rebuild has left this node's old files in a ``lost-N`` subdirectory.
         self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))
         self.was_added = False
         self._record = record
@@ -335,19 +334,12 @@ class Identity:
 
     @property
     def initial_members(self) -> dict[str, bytes]:
-        """The members at the time when this node formed or joined the cluster, as a map from node id to data directory
-        id.
-        """
+        """The incarnation of each member at the time when this node formed or joined the cluster."""
         return dict(self._record.members or {})
 
     @property
     def awaited_peers(self) -> list[str]:
-        """The configured nodes that this node is still waiting for before a new cluster can form.
-
-        First, every node must send its incarnation, from which this node computes the cluster id. Then every node
-        must report the same cluster id. A node that was restored from a backup computes the id last, so it first waits
-        for the cluster ids of all other nodes.
-        """
+        """The configured nodes that this node is still waiting for before a new cluster can form."""
         if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
@@ -357,15 +349,7 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """A message that explains why this node will not form a new cluster, or None if it only has to wait for its
-        peers.
-
-        There are two obstacles. A member of an existing cluster may have connected to this node, in which case forming
-        would create a second cluster. Or the setting ``cluster.bootstrap`` may be false.
-
-        A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
-        ignores connections that were made before this process started.
-        """
+        """Why this node will not form a new cluster, or None if it only has to wait for its peers."""
         record, known_member = self._record, self._other_clusters.known_member
         if record.cluster_id is not None:
             return None
@@ -413,12 +397,9 @@ class Identity:
         return outside if 2 * len(outside) >= len(self._configured_ids) else []
 
     def find_conflicting_peers(self, members: Collection[str]) -> list[str]:
-        """Return the nodes in ``cluster.peers`` that belong to another cluster, if they are enough to stop this node
-        serving.
+        """Return the configured nodes that belong to another cluster, or an empty list if that is not a conflict.
 
-        They are enough if they are at least as many as the configured nodes that belong to this node's own cluster.
-        Otherwise the result is empty, so that one stray node cannot stop a larger cluster. ``members`` are this
-        cluster's members according to the Raft log.
+        ``members`` are this cluster's members according to the Raft log.
         """
         non_members = self.find_peers_to_check(members)
         foreign = [id for id in non_members if id in self._other_clusters.foreign_peers]
@@ -458,18 +439,13 @@ class Identity:
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        A member must have the right cluster id and incarnation, and must not run on an older copy of its data
-        directory.
-
-        While a new cluster is forming, this method also advances that process. It first collects each configured peer's
-        incarnation, from which the cluster id is computed. It then records which peers report the same cluster id.
+        While a new cluster is forming, this method also advances that process.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
             )
         self._record_cluster(ident)
-        # While this node is waiting to be added to a cluster (`is_waiting`), it treats no peer as a member.
         if not self._is_member_or_initial_peer(ident) or self._record.is_waiting:
             return self._validate_non_member(ident)
         if ident.incarnation is None:
@@ -502,18 +478,11 @@ class Identity:
 
     @property
     def _is_restoring(self) -> bool:
-        """Whether this node or a configured peer was restored from a backup. Only meaningful until a cluster id is
-        stored.
-        """
+        """Whether this node or a configured peer was restored from a backup. Only meaningful before the promise."""
         return self._record.is_restored or bool(self._restored_log_starts)
 
     def _record_cluster(self, ident: Ident) -> None:
-        """Store any evidence in a peer's identity that another cluster exists.
-
-        If this node is already in a cluster, it records whether the peer belongs to a different cluster. If this node
-        is not in a cluster yet, it stores the peer's node id and cluster id on disk. That record keeps this node from
-        creating a second cluster by mistake, even after a restart.
-        """
+        """Store any evidence in a peer's identity that another cluster exists."""
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
@@ -534,11 +503,9 @@ class Identity:
             self._cancel_forming_if_cluster_exists()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
-        """Record on disk whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
+        """Record on disk whether ``peer`` belongs to another cluster, and report any change.
 
-        The broker stops serving clients if too many of the nodes in ``cluster.peers`` are foreign, so only those nodes
-        are tracked. This cluster's initial members are exempt, because they may have left and their machines been
-        reused.
+        Only the nodes that can cause a conflict are tracked (``find_peers_to_check``).
         """
         is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
@@ -547,10 +514,7 @@ class Identity:
                 self.on_conflict_change()
 
     def _cancel_forming_if_cluster_exists(self) -> None:
-        """Withdraw this node's promise if a node outside ``cluster.peers`` has shown that another cluster exists.
-
-        That is safe because a node does not vote until its cluster is formed.
-        """
+        """Withdraw this node's promise if a node outside ``cluster.peers`` has shown that another cluster exists."""
         record, known_member = self._record, self._other_clusters.known_member
         # This node has stored the members of a new cluster, and is neither joining nor restoring an existing one.
         is_forming = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)

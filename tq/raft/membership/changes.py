@@ -136,7 +136,6 @@ class Membership:
         return True
 
     def _derive_state(self) -> None:
-        """Recompute the voters, non-voters and related attributes from the latest membership list in the Raft log."""
         current_list = self._current_list
         self.voters = self._configured_voters if current_list is None else current_list.voters
         self.records = (
@@ -190,11 +189,9 @@ class Membership:
         return is_eligible and (record is None or record.incarnation == incarnation)
 
     def check_incarnation(self, peer: str, incarnation: Incarnation, index: int, committed_index: int) -> str | None:
-        """Return why ``peer`` may not connect with the data directory whose id is ``incarnation``, or None if it may.
+        """Return why ``peer`` may not connect with the data directory ``incarnation``, or None if it may.
 
-        ``index`` is the log entry that the peer claims admitted its directory. The peer is rejected only if the
-        committed membership list names another directory for it. It is accepted if an uncommitted list names its
-        directory, or if ``index`` is not committed here yet, because this node may be behind.
+        ``index`` is the log entry that the peer claims admitted its directory.
         """
         committed = self._get_committed_records(committed_index)
         committed_record = committed.get(peer)
@@ -214,10 +211,7 @@ class Membership:
         return describe_replaced_directory(peer)
 
     def _get_committed_records(self, committed_index: int) -> Mapping[str, MemberRecord]:
-        """Return the member records of the last committed membership list.
-
-        If there is no such list, or it has no records, return those of the nodes that formed the cluster.
-        """
+        """Return the member records of the last committed list, or else those of the nodes that formed the cluster."""
         current_list = self._journal.membership.at(committed_index)
         return self._initial_records if current_list is None or not current_list.records else current_list.records
 

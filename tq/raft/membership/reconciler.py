@@ -99,7 +99,6 @@ class _Members:
 
     @property
     def removable_voters(self) -> list[str]:
-        # Neither of two voters may leave, because a single voter would commit entries that exist on only one disk.
         return [] if len(self.voters) == 2 else self.leaving_voters
 
     def with_voters(self, *ids: str) -> MembershipChange:
@@ -138,8 +137,6 @@ def _promote_candidates(
     if any(is_unavailable(id) for id in members.staying if id != leader_id):
         return None
     ready = _select_promotions(members.staying, [id for id in members.candidates if is_ready(id)])
-    # Raft adds one voter at a time. The exception is a single voter, which grows to three in one step, because with two
-    # voters the failure of either would stop the cluster.
     count = 2 if len(members.voters) == 1 else 1
     return members.with_voters(*ready[:count]) if ready else None
 

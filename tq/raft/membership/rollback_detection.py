@@ -96,18 +96,12 @@ class RollbackDetector:
     ) -> str | None:
         """Return a reason to reject the peer if it runs on an older copy of its data directory, or else None.
 
-        Each node stores a numbered series of random tokens in its data directory, and sends the latest ones to its
-        peers. This method compares them with the last token that it recorded for the peer. The directory is an older
-        copy if it has not reached that token's number, or has a different token at that number.
-
         A peer with a new incarnation is accepted without a comparison. The tokens of an accepted peer are recorded.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.incarnation != incarnation:
             self._record(node_id, PeerTokens(incarnation, tokens))
             return None
-        # `recent` lists tokens newest first, and `number` is the number of the newest. `at(n)` is token number n, or
-        # None.
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
         # The second condition recognizes a copy that was rejected before, by the token that was remembered then.
@@ -166,7 +160,6 @@ def load_tokens(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | No
             f"format {FORMAT}. Upgrade tq on this node"
         )
     _format, own_newest_number, own_tokens, peers = fields
-    # ``rejected`` is the number and the value of the newest token from a rejected copy of the peer's data directory.
     return RollbackTokens(own_newest_number, tuple(own_tokens)), {
         node_id: PeerTokens(incarnation, RollbackTokens(newest_number, tuple(tokens)), *rejected)
         for node_id, (incarnation, (newest_number, tokens), *rejected) in peers.items()

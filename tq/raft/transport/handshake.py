@@ -81,7 +81,6 @@ class Handshake:
         self._nonce = random.bytes(NONCE_BYTES)
         self._peer_nonce: bytes | None = None
         self._input = b""
-        # The connecting side sends the first message.
         self._output = _HELLO.pack(MAGIC, VERSION, self._nonce) if side is Side.INITIATOR else b""
 
     @property

@@ -52,7 +52,6 @@ class Ident:
     is_token_renewal: bool = attrs.field(default=False, eq=False)
 
     def encode(self) -> bytes:
-        """Return the body of an IDENT frame."""
         fields: list[object] = [self.cluster_id, self.node_id, self.incarnation, self.to_id]
         return cbor.dumps([*fields, self.admitted_index] if self.admitted_index else fields)
 
@@ -159,7 +158,6 @@ class PeerConnection:
         # Any data shows that the peer is alive, so it counts as the response to an outstanding ping.
         self._ping_sent_ms = None
         try:
-            # ``_handshake`` becomes None once authentication has finished. Only the bytes after it are frames.
             if self._handshake is not None:
                 data = self._feed_handshake(self._handshake, data)
                 if self._handshake is not None:
@@ -213,7 +211,6 @@ class PeerConnection:
     def tick(self) -> None:
         """Ping a silent peer, and close the connection if the handshake or the keepalive has timed out."""
         now_ms = self._clock.monotonic_ms()
-        # A peer that has not identified itself yet has a fixed time to do so.
         if self.peer is None:
             self.is_closed = self.is_closed or now_ms - self._opened_ms >= limits.PEER_HANDSHAKE_MS
             return
@@ -250,12 +247,7 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Process the frames in ``data``, and return the (channel, message) pairs for the node.
-
-        The peer's first frame must be its identity (IDENT), and BYE closes the connection. A WHOLE frame holds a
-        complete message. One kind of message is handled here instead of being returned: the peer's rollback tokens,
-        which reveal whether it runs on an older copy of its data directory.
-        """
+        """Process the frames in ``data``, and return the (channel, message) pairs, except for rollback tokens."""
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:

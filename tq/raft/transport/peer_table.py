@@ -128,7 +128,6 @@ class PeerTable:
         self._callbacks = callbacks
         self._inbound_rejection: Rejection | None = None
         self._secret = secret
-        # Makes the networking code cancel its backoff, connection attempt or connection to a peer.
         self._interrupt_outbound = stop
         self._clock = clock
         self._random = random
@@ -322,13 +321,11 @@ class PeerTable:
         return connection
 
     def on_inbound_closed(self, connection: ConnectionHandle) -> None:
-        """Record that an inbound connection has closed."""
         self._unidentified.pop(connection, None)
         peer = connection.protocol.peer
         # Skip this if a newer connection from the same node has already replaced this one.
         if peer is not None and self._inbound.get(peer.node_id) is connection:
             del self._inbound[peer.node_id]
-            # If the peer's address also refuses connections, report that its process has exited.
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
@@ -367,7 +364,6 @@ class PeerTable:
         if rejection is None:
             self.rejections.on_accepted(ident)
         else:
-            # The last argument is when another connected broker with the same node ID last sent data, or None.
             self.rejections.on_rejected(ident, rejection.message, self._get_duplicate_activity_ms(ident))
         return rejection
 

@@ -224,7 +224,6 @@ class Metered(Generator[Any, Any, T]):
         self._work = work
 
     def __await__(self) -> Generator[Any, Any, T]:
-        """Return this object as the iterator, so that the event loop calls its ``send`` and ``throw``."""
         return self
 
     def send(self, value: Any) -> Any:

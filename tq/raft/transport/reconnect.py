@@ -38,7 +38,6 @@ class ReconnectBackoff:
         self._established_ms: int | None = None
 
     def on_attempt(self) -> None:
-        """Record the start of a connection attempt."""
         self._attempt_started_ms = self._clock.monotonic_ms()
 
     def on_established(self) -> None:

@@ -1,10 +1,7 @@
-"""The message with a node's rollback tokens, with which peers detect that its data directory was replaced by an older
-copy.
+"""The message with a node's rollback tokens (``membership/rollback_detection.py``).
 
-The tokens are a numbered series of random values that the node stores in that directory. Peers record them, and an
-older copy lacks the latest ones (``membership/rollback_detection.py``). The message follows the node's IDENT frame. It
-has the form of a response to status request 0, which is never sent. Nodes of the first release reject unknown messages,
-but ignore such a response.
+The message follows the node's IDENT frame. It has the form of a response to status request 0, which is never sent.
+Nodes of the first release reject unknown messages, but ignore such a response.
 """
 
 from __future__ import annotations

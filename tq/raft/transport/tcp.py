@@ -164,8 +164,6 @@ class PeerTransport:
         while True:
             has_rejected = False
             for sock, address in await accept(listener, ACCEPTS_MAX):
-                # The limiter receives the client's host. Its ticket tracks the connection's CPU time until
-                # authentication.
                 ticket = limiter.admit(address.rpartition(":")[0], trio.current_time())
                 if ticket is None:
                     has_rejected = True
@@ -189,18 +187,14 @@ class PeerTransport:
     async def _connect_once(self, peer: str) -> None:
         """Make one attempt to connect to ``peer``, and run the connection until it closes.
 
-        The attempt counts as failed until the peer has identified itself.
-
-        A refused connection is taken as a sign that the peer's process has exited. After a failure, an attempt may
-        instead use the address that the peer had when this node started. A refusal there proves nothing, so it is
-        reported only for the current address.
+        The attempt counts as failed until the peer has identified itself. A refused connection is a sign that the
+        peer's process has exited, but only at its current address (``_choose_address``).
         """
         reason, is_refused = None, False
         address, host = self._choose_address(peer), ""
         self._failed_attempts[peer] += 1
 
         def on_identified() -> None:
-            """Stop counting the attempt as failed, and exempt the peer's next inbound connection from throttling."""
             self._failed_attempts[peer] -= 1
             self._budget.add_exemption(host)  # the peer will connect from this host too
 

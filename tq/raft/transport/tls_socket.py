@@ -55,8 +55,7 @@ class TlsSocket:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
-        # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent. The caller will pass
-        # them again, and they must not be encrypted twice.
+        # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent.
         self._unreported_bytes = 0
 
     async def handshake(self, before_step: Callable[[bool], Awaitable[object]] | None = None) -> bytes:
@@ -201,7 +200,6 @@ class TlsSocket:
     # ---- internals -----------------------------------------------------------------------------------
 
     def _read_ciphertext(self, size: int) -> None:
-        """Move bytes from the socket into OpenSSL's input buffer."""
         data = read_bytes(self._socket.recv_into, min(size, CHUNK_BYTES))
         if data:
             self.has_received = True
