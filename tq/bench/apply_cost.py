@@ -41,9 +41,7 @@ class ApplyBenchmark:
         self._store = store
         self._machine = StateMachine(store.txn)
         self._monotonic_s = monotonic_s
-        # The Raft log index of the last applied command.
         self._index = 0
-        # The total time that each kind of command has taken.
         self.spent_s: dict[str, float] = {}
         self._apply("session", c.SessionOpen(SESSION, "bench", ["echo"], ["default"]))
 
@@ -69,7 +67,6 @@ class ApplyBenchmark:
         return {kind: spent_s * 1e6 / tasks for kind, spent_s in self.spent_s.items()}
 
     def _apply(self, kind: str, command: c.Command) -> object:
-        """Apply one command, add its duration to ``kind``, and return its result."""
         self._index += 1
         data = encode_entry(START_MS + self._index, [command])
         started_s = self._monotonic_s()
@@ -83,7 +80,6 @@ class ApplyBenchmark:
 
 
 def measure_best(bench: ApplyBenchmark, tasks: int) -> dict[str, float]:
-    """Return the lowest time per task for each kind of command over several rounds."""
     rounds = [bench.run_round(number, tasks) for number in range(ROUNDS)]
     return {kind: min(row[kind] for row in rounds) for kind in rounds[0]}
 
@@ -101,10 +97,6 @@ def open_stores() -> Iterator[dict[str, Store]]:
 
 
 def main(arguments: list[str]) -> None:
-    """Print the state machine's time per task for each kind of store.
-
-    A numeric argument sets the number of tasks. ``--profile`` prints a profile of one round on the LMDB store instead.
-    """
     numbers = [argument for argument in arguments if argument.isdigit()]
     tasks = int(numbers[0]) if numbers else TASKS_DEFAULT
     monotonic_s = RealClock().monotonic_s

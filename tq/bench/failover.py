@@ -47,8 +47,6 @@ def _wait_caught_up(cluster: BenchCluster) -> None:
     while time.monotonic() < deadline:
         nodes = cluster.client.cluster_status()["nodes"]
         if all(node["reachable"] for node in nodes):
-            # The lag is the distance from the newest log entry on any node to the last one that the slowest node has
-            # applied.
             lag = max(node["last"] for node in nodes) - min(node["applied"] for node in nodes)
             if lag <= LAG_MAX and any(node["serving"] for node in nodes):
                 return

@@ -47,7 +47,6 @@ def _make_submitter(make_options: Callable[[int, str], TaskFields]) -> Submit:
 
 
 def _submit_chains(client: Client, count: int) -> None:
-    """Submit ``count`` tasks in chains of ``CHAIN_LENGTH``, in which each task depends on the previous one."""
     for _ in range(0, count, BATCH):
         ids = client.new_ids(BATCH)
         dependencies = [(), *[(id,) for id in ids]]
@@ -102,10 +101,7 @@ FEATURES: Final[dict[str, Submit]] = {
 
 
 def measure_costs(count: int) -> Iterator[tuple[str, float]]:
-    """Yield ``(feature, microseconds per task)``, starting with the baseline.
-
-    Each feature runs ``count`` tasks several times. The lowest cost is reported, because noise only adds to it.
-    """
+    """Yield ``(feature, microseconds per task)``, starting with the baseline."""
     for label, submit in FEATURES.items():
         with BenchCluster() as cluster:
             cluster.start_workers(1, SLOTS)

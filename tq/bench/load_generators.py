@@ -44,10 +44,7 @@ class LoadPlan:
     priority: int
 
     def wait_for_start(self) -> float:
-        """Report readiness, sleep until the common start time of all generators, and return the time at which to stop.
-
-        The benchmark writes the start time, on the monotonic clock, to the file ``gate``.
-        """
+        """Report readiness, sleep until the start time, and return the monotonic time at which to stop."""
         print(READY, flush=True)
         while not self.gate.exists():
             time.sleep(GATE_POLL_SECONDS)
@@ -86,14 +83,12 @@ def main() -> None:
 
 
 def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Submit one task per request from one blocking client, and return the number of requests and their durations."""
     with Client(plan.address) as client:
         client.stats()  # Connect before the measurement starts.
         return _time_calls(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
 
 
 def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Read the same task repeatedly from one blocking client. Return the number of reads and their durations."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
         # `parts=0` omits large data such as the payload and the result.
@@ -101,7 +96,7 @@ def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[float]]:
-    """Repeat ``call`` for the planned duration and at least once. Return the number of calls and their durations."""
+    """Repeat ``call`` for the planned duration, and at least once."""
     times: list[float] = []
     stop_at = plan.wait_for_start()
     while not times or time.monotonic() < stop_at:
@@ -112,10 +107,6 @@ def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[f
 
 
 def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Submit batches from one blocking client as fast as the broker responds.
-
-    Return the number of tasks submitted, and the duration of each batch in seconds.
-    """
     times = []
     with Client(plan.address) as client:
         client.stats()  # Connect before the measurement starts.
@@ -134,11 +125,7 @@ def feed(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple[int, list[float]]:
-    """Call ``submit`` repeatedly for the planned duration, to keep the workers supplied with tasks.
-
-    Submitting pauses whenever the number of pending tasks has grown by more than ``BACKLOG_MAX``, so that the workers
-    can catch up. Return the number of tasks submitted and the duration of each call.
-    """
+    """Call ``submit`` repeatedly, pausing while the backlog has grown by more than ``BACKLOG_MAX``."""
     times = []
     client.stats()  # Connect before the measurement starts.
     end = plan.wait_for_start()
@@ -168,7 +155,6 @@ def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def feed_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Submit batches of the ``@app.task`` function ``call``, limiting the backlog so that the workers set the pace."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
@@ -180,7 +166,6 @@ def build_specs(plan: LoadPlan) -> list[TaskSpec]:
 
 
 def count_pending(client: Client) -> int:
-    """Return the number of pending tasks in all queues."""
     return sum(queue.pending_total for queue in client.queues())
 
 

@@ -43,8 +43,6 @@ class Measurement:
 
 @attrs.frozen
 class LatencySummary:
-    """The count and percentiles of a list of durations."""
-
     count: int
     p50_ms: float
     p99_ms: float

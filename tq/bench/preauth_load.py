@@ -35,7 +35,6 @@ class PreauthLoad:
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE
-        # The first message of a TLS handshake, which is created once and reused.
         self._client_hello = self._begin_handshake()
 
     def _begin_handshake(self) -> bytes:
@@ -64,7 +63,6 @@ class PreauthLoad:
             nursery.cancel_scope.cancel()
 
     async def _connect(self, behaviour: Callable[[PreauthLoad, trio.SocketStream], Awaitable[None]]) -> None:
-        """Open one connection to the broker, and run ``behaviour`` on it until the broker drops it."""
         try:
             with trio.socket.socket() as sock:
                 await sock.connect(self._address)
@@ -76,7 +74,6 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def stall_handshake(self, stream: trio.SocketStream) -> None:
-        """Send only the first message of a TLS handshake, and wait for the broker to close the connection."""
         await stream.send_all(self._client_hello)
         await _read_until_closed(stream)
 
@@ -85,7 +82,6 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def guess_key(self, stream: trio.SocketStream) -> None:
-        """Complete the TLS handshake, present a random API key, and wait for the broker to close the connection."""
         tls_stream = trio.SSLStream(stream, self._context, https_compatible=True)
         hello = m.Hello(
             1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]
@@ -122,7 +118,6 @@ def main() -> None:
     options = parser.parse_args()
     raise_descriptor_limit()
     load = PreauthLoad(options.address)
-    # Tell the benchmark, which reads this process's output, that the load is starting.
     print(READY, flush=True)
     trio.run(load.run, options.kind, options.count, options.seconds)
 

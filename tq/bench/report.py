@@ -21,11 +21,7 @@ HEADER = ("scenario", "measurement", "result", "target", "verdict", "other CPU",
 
 
 def format_row(measurement: Measurement) -> tuple[str, ...]:
-    """Return a measurement's table cells, in the order of ``HEADER``.
-
-    The cells show the measured value with its baseline, if any, the performance target (``budget``) and whether it was
-    met, and the CPU load from other processes during the measurement.
-    """
+    """Return a measurement's table cells, in the order of ``HEADER``."""
     verdict = {True: "met", False: "MISSED", None: ""}[measurement.meets_budget]
     sign = "≥" if measurement.better == "higher" else "≤"
     budget = (
@@ -46,7 +42,6 @@ def format_rows(measurements: Sequence[Measurement]) -> list[tuple[str, ...]]:
 
 
 def format_text(host: HostInfo, measurements: Sequence[Measurement]) -> str:
-    """Return the machine's description followed by the results as an aligned text table."""
     rows = [HEADER, *format_rows(measurements)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADER))]
     body = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
@@ -66,10 +61,7 @@ def format_markdown(host: HostInfo, measurements: Sequence[Measurement]) -> str:
 
 
 def format_json(host: HostInfo, measurements: Sequence[Measurement]) -> str:
-    """Return the machine's description (``facts``) and the measurements (``lines``) as JSON.
-
-    Each measurement gains the field ``kept``, which tells whether it met its performance target (its budget).
-    """
+    """Return the results as JSON. Each measurement gains ``kept``, which tells whether it met its target."""
     measured = [{**attrs.asdict(measurement), "kept": measurement.meets_budget} for measurement in measurements]
     return json.dumps({"facts": attrs.asdict(host), "lines": measured}, indent=2)
 

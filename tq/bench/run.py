@@ -57,7 +57,6 @@ def main(arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder:
         host = host_info.gather(Path(folder))
     print("\n".join(host.format_lines()), file=sys.stderr, flush=True)
-    # The scale holds the sizes and durations of the scenarios.
     scale = attrs.evolve(QUICK if options.quick else FULL, nodes=options.nodes)
     if options.seconds is not None:
         scale = attrs.evolve(scale, seconds=options.seconds, work_seconds=3 * options.seconds)
@@ -96,7 +95,6 @@ def measure(
         for _ in range(rounds):
             round_results = []
             for measurement in SCENARIOS[name](scale):
-                # The field `others` is the CPU use of other processes during the measurement.
                 result = attrs.evolve(measurement, others=background.sample_percent())
                 round_results.append(result)
                 report_progress("  ".join(cell for cell in report.format_row(result) if cell))
@@ -109,7 +107,6 @@ def pick_best_round(rounds: Sequence[list[Measurement]]) -> list[Measurement]:
     """Return the round with the best first measurement, so that all reported values come from the same run."""
 
     def score(measurements: list[Measurement]) -> float:
-        """Return the round's first value, negated if lower is better, so that the best round has the highest score."""
         first = measurements[0]
         if first.value is None:  # A round without a value ranks below every measured round.
             return float("-inf")

@@ -110,11 +110,7 @@ Scenario = Callable[[Scale], Iterator[Measurement]]
 
 
 def measure_single_client(scale: Scale) -> Iterator[Measurement]:
-    """Measure sequential submissions and reads from one blocking client (scenario S1).
-
-    "one", "reads" and "app-one" name the load generators. Each ``Measurement`` has the scenario, a label, the value,
-    its unit, the target or None, and whether higher or lower is better.
-    """
+    """Measure sequential submissions and reads from one blocking client (scenario S1)."""
     with BenchCluster(scale.nodes) as cluster:
         (load,) = cluster.run_load("one", scale.seconds)
         syncs = cluster.describe_syncs()
@@ -260,8 +256,7 @@ def run_end_to_end(
 ) -> EndToEndResult:
     """Submit batches while workers process them, and measure an interval in the middle of the load.
 
-    ``feeders`` is the number of submitting processes, and ``kind`` names the load generator that they run. The result
-    has the completed tasks per second, and the CPU time per task of the broker, the workers and the submitters.
+    ``feeders`` is the number of submitting processes, and ``kind`` names the load generator that they run.
     """
     seconds = scale.work_seconds
     generators = cluster.prepare_load(kind, seconds + SETTLE_SECONDS, feeders, batch=FEED_BATCH, type=type)
@@ -284,7 +279,6 @@ def run_end_to_end(
     anonymous_mb = max(anonymous for anonymous, _resident in worker_memory_mb)
     loads = cluster.finish_load(generators, seconds)
     slowest = max(loads, key=lambda load: load.p99_ms)
-    # The CPU times are in the order of `pids`: the broker, the workers, and then the submitters.
     broker_us, *others_us = [cpu_s * 1e6 / completed for cpu_s in cpu_spent]
     workers_us, submitters_us = sum(others_us[:worker_count]), sum(others_us[worker_count:])
     return EndToEndResult(completed / elapsed_s, slowest, broker_us, workers_us, submitters_us, anonymous_mb)
@@ -351,7 +345,6 @@ def _measure_thread_handler(scale: Scale) -> Iterator[Measurement]:
 def _measure_app_task(scale: Scale) -> Iterator[Measurement]:
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS, APP_TASKS)
-        # This run submits the sample task `call` through `@app.task`, instead of raw payloads through a client.
         run = run_end_to_end(cluster, scale, call.name, kind="app-feed")
     note = (
         f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f}, submit {run.submit_us:.0f} µs per task; "
@@ -389,7 +382,7 @@ def _measure_default_worker(scale: Scale) -> Iterator[Measurement]:
 def measure_memory(scale: Scale) -> Iterator[Measurement]:
     """Measure the broker's memory with a growing number of pending tasks (scenario S6).
 
-    Anonymous memory excludes the store's memory-mapped file. There is a target only for 100,000 tasks, which is 500 MB.
+    Anonymous memory excludes the store's memory-mapped file.
     """
     with BenchCluster(scale.nodes) as cluster:
         submitted = 0
@@ -535,7 +528,7 @@ def measure_apply(scale: Scale) -> Iterator[Measurement]:
             bench_apply_cost.ApplyBenchmark(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks
         )
     note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
-    # ``figures`` has the microseconds for each kind of command. Opening the worker's session is not a cost per task.
+    # Opening the worker's session is not a cost per task.
     total = sum(figure for kind, figure in figures.items() if kind != "session")
     yield Measurement(
         "apply", "State machine time per task (submit, claim and report)", total, "µs", None, "lower", note
@@ -543,7 +536,6 @@ def measure_apply(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_features(scale: Scale) -> Iterator[Measurement]:
-    """Measure the leader's CPU time per task for each task feature."""
     for label, cost_us in feature_costs.measure_costs(scale.feature_tasks):
         yield Measurement("features", label, cost_us, "µs", None, "lower", is_headline=True)
 
@@ -613,9 +605,6 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
 def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
 
-    There is one measurement for each kind of flood, such as silent connections or guessed keys. The scenario's name on
-    the command line is ``flood``.
-
     Generating the flood takes CPU time on the same machine, which would distort a comparison with an idle machine. The
     baseline therefore sends the same flood to a listener that only accepts and closes connections. Runs against the
     broker and that listener alternate, and their results are averaged.
@@ -673,7 +662,6 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
             "web-ui", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
         )
         web_server.start()
-        # Remember the Raft term, to count the elections that happen during the load.
         term, page_summary = cluster.client.stats()["raft"]["term"], ""
         baseline_rates: list[float] = []
         rates_with_users: list[float] = []

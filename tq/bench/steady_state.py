@@ -36,8 +36,6 @@ _PAYLOAD: Final = b"x" * 100
 
 @attrs.frozen
 class Retention:
-    """The retention settings of a run."""
-
     finished_keep_tasks: int
     tombstone_keep_ms: int
 

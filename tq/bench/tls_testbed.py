@@ -25,8 +25,6 @@ def can_make_certificates() -> bool:
 
 
 class TlsBenchCluster(BenchCluster):
-    """A local cluster for benchmarks, with freshly created certificates and TLS on every connection."""
-
     def __init__(self, nodes: int, folder: Path, settings: Settings | None = None) -> None:
         """Create the certificates in ``folder`` and configure the brokers. Raises ``ProcessFailed``."""
         _run_certs("ca", "--directory", str(folder))
