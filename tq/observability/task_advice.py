@@ -125,10 +125,7 @@ def _suggest_for_chord(facts: ExplainFacts) -> list[Suggestion]:
 
 
 def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker], *, is_embedded: bool) -> list[Suggestion]:
-    """Return advice for the first reason why a pending task has not started.
-
-    The reasons are checked in this order: a paused queue, no suitable worker, a limit, and other tasks ahead of it.
-    """
+    """Return advice for the first reason why a pending task has not started."""
     queue = facts["queue"]
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
