@@ -54,8 +54,6 @@ def _probe(codec: Codec) -> None:
 
 
 class _WatchedCodec:
-    """A codec that notes whether decoding has failed."""
-
     def __init__(self, codec: Codec) -> None:
         self.has_failed = False
         self._codec = codec

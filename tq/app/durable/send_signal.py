@@ -92,8 +92,6 @@ def _fingerprint(signal: SignalInterface, to: Receiver, value: Any, data: bytes)
 def _send_durably(
     operation: DurableOperation, request: Callable[[str], Effects[bytes]], idempotency_key: str | None
 ) -> Effects[bytes]:
-    """Return the receiver's ID from the step history, or else send the signal with ``request`` and record the ID."""
-
     def send_and_record() -> Effects[bytes]:
         # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
         yield flush_step_log(operation.step_log)

@@ -110,7 +110,6 @@ class NotStored:
         )
 
     def __getattr__(self, name: str) -> NoReturn:
-        """Raise ``NotStoredError``, which explains that the original value was not stored and so has no attributes."""
         if name.startswith("_"):  # Libraries test for optional private attributes, and need only the plain error.
             raise AttributeError(name)
         self._reject_part(f".{name}" if self._is_partial else "")

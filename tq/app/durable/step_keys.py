@@ -16,7 +16,6 @@ _CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, ensure_ascii=False, se
 
 
 def digest(*parts: bytes) -> bytes:
-    """Return a fixed-length hash of the concatenated parts. Such hashes identify calls in a step history."""
     return blake2b(b"".join(parts), digest_size=KEY_BYTES).digest()
 
 
@@ -42,15 +41,13 @@ def task_key(type: str, payload: bytes, after: str = "") -> bytes:
 
 
 def group_key(name: str) -> bytes:
-    """Return the key of a group node in a workflow."""
     return digest(name.encode())
 
 
 def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
-    """Return the hash by which a replay finds a ``submit_many`` call in a durable task's step history.
+    """Return the hash by which a replay finds a ``submit_many`` call.
 
-    For a single task, a JSON payload is first rewritten so that the order of dictionary keys does not matter. A batch
-    can have very many payloads, so they are hashed as they are.
+    Unlike in ``task_key``, JSON payloads are hashed as they are, because a batch can have very many of them.
     """
     hasher = blake2b(b"many\0" + type.encode() + b"\0", digest_size=KEY_BYTES)
     for payload in payloads:
@@ -60,7 +57,6 @@ def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
 
 
 def submit_key(node_keys: Iterable[bytes]) -> bytes:
-    """Return the key of a submission from the keys of its tasks and groups."""
     return digest(b"submit\0", *node_keys)
 
 
