@@ -13,8 +13,6 @@ from tq import portability
 
 
 class ForkAware(Protocol):
-    """An object that must be reset in a forked child."""
-
     def reset_after_fork(self) -> None:
         """Reset the object's locks and connections in a forked child, while the child has only one thread."""
         ...
@@ -29,7 +27,6 @@ def register_for_fork(instance: ForkAware) -> None:
 
 
 def _reset_all() -> None:
-    """Reset the locks and connections of every registered object. This runs in the child after each fork."""
     for instance in list(_REGISTERED):
         instance.reset_after_fork()
 

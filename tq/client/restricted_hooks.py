@@ -46,7 +46,6 @@ def deferring() -> Iterator[None]:
 
 
 def is_deferred() -> bool:
-    """Return whether the caller is inside ``deferring``."""
     return _IS_DEFERRED.get()
 
 

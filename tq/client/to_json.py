@@ -35,6 +35,6 @@ def to_json_value(value: Any, encode_bytes: Callable[[bytes], Any], name: str = 
         return {str(key): to_json_value(item, encode_bytes, str(key)) for key, item in value.items()}
     if isinstance(value, Iterable) and not isinstance(value, str):
         return [to_json_value(item, encode_bytes) for item in value]
-    if name == "fence" and isinstance(value, int):  # A fencing token can exceed JavaScript's safe integer range.
+    if name == "fence" and isinstance(value, int):
         return str(value)
     return value

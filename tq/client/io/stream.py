@@ -18,13 +18,10 @@ class SocketStream:
     def __init__(self, core: ClientCore) -> None:
         self.socket: socket.socket | None = None
         self.unsent: bytes | memoryview = b""
-        # The client's protocol state machine, which produces the bytes to send.
         self._core = core
 
     def open(self, connection: ConnectedSocket) -> None:
-        """Use a newly connected socket, and let the client's protocol state machine (``_core``) queue its HELLO
-        message.
-        """
+        """Use a newly connected socket, and let the core queue its HELLO message."""
         self.socket = connection.socket
         self._core.on_connected(connection.auth, can_find_leader=True)
 
@@ -42,8 +39,7 @@ class SocketStream:
     def resume_write(self, call: Call, written: int) -> None:
         """Finish sending a request whose first ``written`` bytes the calling thread has written directly to the socket.
 
-        The client's protocol state machine (``_core``) registers the call as awaiting a reply, and produces the whole
-        frame. Only the unwritten rest of that frame is buffered.
+        The core registers the call as awaiting a reply, and produces the whole frame.
         """
         self._core.write(call)
         frame = self._core.take_output()

@@ -256,7 +256,6 @@ class ClusterOperations(BaseOperations):
     def _change_cluster(
         self, change: str, arguments: dict[str, Any], timeout: Seconds | None
     ) -> Operation[dict[str, Any]]:
-        """Send a membership request, and return the broker's response."""
         reply = yield from self.request(
             lambda rid: m.ChangeCluster(rid, change, arguments), m.ChangeClusterReply, timeout
         )

@@ -38,10 +38,9 @@ def apply_cutoff(wire_filter: WireFilter, action: str, as_of_ms: int) -> WireFil
 def job_request(
     operation: bytes, action: str, wire_filter: WireFilter, limit: int | None, delay_ms: int
 ) -> RequestFactory:
-    """Return a function that builds the request for a bulk retry or purge, given a request ID.
+    """Return the factory of the request for a bulk retry or purge.
 
-    ``action`` is "retry" or "purge". ``operation`` is the bulk operation's ID. The first request with that ID starts
-    the operation, and later ones return its progress.
+    The first request with the ID ``operation`` starts the bulk operation, and later ones return its progress.
     """
     # These requests take either a list of task IDs or a filter. The list is None here.
     if action == "retry":
@@ -50,7 +49,6 @@ def job_request(
 
 
 def decode_job(reply: Any) -> Job:
-    """Return the status in the reply to a ``job_request``."""
     if not isinstance(reply, m.BulkReply) or reply.job is None:
         raise ProtocolError("the broker's response is missing the status of the bulk operation")
     return Job.of(reply.job)
@@ -112,7 +110,6 @@ def count_matching(
     and the result then shows that the count is incomplete.
     """
     deadline_ms = operations.clock.monotonic_ms() + limits.DRY_RUN_MS
-    # A cancellation affects unfinished tasks. A retry or purge affects finished ones.
     states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (action != "cancel")}
     if action == "retry":
         states.discard("completed")
@@ -133,8 +130,7 @@ def _fetch_page(
     operations: BaseOperations, wire_filter: WireFilter, cursor: bytes | None
 ) -> Operation[tuple[list[TaskInfo], bytes | None]]:
     """Return one page of matching tasks and the cursor of the next page."""
-    # ``read_index`` is the highest log index that this client has seen, which the page must reflect. None selects the
-    # client's default timeout.
+    # The timeout None selects the client's default.
     reply = yield from operations.request(
         lambda rid: m.ListTasks(rid, wire_filter, PAGE_SIZE, cursor, operations.read_index()), m.ListReply, None
     )
