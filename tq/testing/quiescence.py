@@ -58,7 +58,6 @@ def is_quiescent(runtime: SimRuntime, started_ms: int) -> bool:
     if broker.leadership.claims.batch_waits.has_timer:
         return False
     settings = broker.replica.applier.machine.settings
-    # Timers for cleanup and for cron schedules (`BACKGROUND_TIMERS`) do not count as progress.
     ignored = BACKGROUND_TIMERS
     if runtime.now_ms - started_ms >= LASTING_PAUSE_MS and wakes_only_lasting_pauses(broker.txn):
         ignored |= {Timer.WAKE}

@@ -15,10 +15,6 @@ class StreamWait:
     """A wait for one task's stream entries after the offset ``after``."""
 
     def __init__(self, runtime: SimRuntime, driver: WaitMonitor, id: bytes, after: int) -> None:
-        """Start waiting for the partial results that task ``id`` streams after the offset ``after``.
-
-        ``driver`` runs the waiting client in the simulation, and detects a wait that would never end.
-        """
         self._runtime = runtime
         self._driver = driver
         self._id = id
@@ -26,7 +22,6 @@ class StreamWait:
         self._started_ms = runtime.now_ms
 
     def is_ready(self) -> bool:
-        """Return whether new results are available or the task has finished."""
         return self._runtime.streamed_parts[self._id].last > self._after or has_finished(self._runtime, self._id)
 
     @property
@@ -42,9 +37,7 @@ class StreamWait:
         self._driver.check_quiescence(self._started_ms)
 
     def take(self) -> tuple[list[StreamEntry], bool]:
-        """Return the next partial results, and whether the stream has ended: the task has finished and no results
-        remain.
-        """
+        """Return the next partial results, and whether the task has finished and no results remain."""
         buffer = self._runtime.streamed_parts[self._id]
         # Limit the offset to the last entry, because an offset beyond it would restart reading at the oldest one.
         entries, last, _has_gap = buffer.read(min(self._after, buffer.last))

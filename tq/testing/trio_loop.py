@@ -23,13 +23,11 @@ class TrioLoop(HandoffLoop):
         super().__init__(runtime, "tq-testing-trio")
 
     def run(self) -> None:
-        """Run trio on the virtual clock until the loop is shut down."""
         # Trio normally runs ready tasks in a random order. A fixed order makes the simulation repeatable.
         with fifo_scheduling():
             trio.run(self._serve, clock=TrioClock(self), instruments=[ActivityTracker(self)])
 
     async def _serve(self) -> None:
-        """Run as trio's main task: set up the executor for handlers, and keep the loop alive until it is shut down."""
         self._token = trio.lowlevel.current_trio_token()
         self._thread_limiter = trio.to_thread.current_default_thread_limiter()
         self._internal_socket_count = 1  # Trio always waits on its own wakeup socket, which is not a handler's work.
@@ -42,7 +40,6 @@ class TrioLoop(HandoffLoop):
         self._token.run_sync_soon(function)
 
     def external_work(self) -> int:
-        """Return the number of real threads and sockets that this loop's coroutines are waiting for."""
         if not hasattr(self, "_thread_limiter"):  # The loop's main task has not started yet.
             return 0
         io: Any = trio.lowlevel.current_statistics().io_statistics
@@ -103,8 +100,6 @@ class TrioClock(trio.abc.Clock):
 
 
 class ActivityTracker(Instrument):
-    """Sets ``has_run_since_last_poll`` whenever a trio task runs."""
-
     def __init__(self, loop: TrioLoop) -> None:
         self._loop = loop
 
