@@ -28,6 +28,5 @@ def adapt_client() -> None:
     path is disabled here. It saves nothing with green threads, and eventlet lets only one green thread wait for a
     socket.
     """
-    # The function returns None unless ``threading`` is monkey-patched.
     if get_native_thread_starter() is not None:
         sync_driver.SyncDriver.is_fast_path_enabled = False

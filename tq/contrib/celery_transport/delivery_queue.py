@@ -15,7 +15,7 @@ class Inbox(Generic[T]):
         self._items: deque[T] = deque()
         self._changed = threading.Condition()
         # An event loop cannot wait for a condition variable. It watches a socket instead, which ``descriptor`` creates
-        # on demand, and which is readable while there are items.
+        # on demand, and which holds one byte while there are items.
         self._wakeup_sockets: tuple[socket.socket, socket.socket] | None = (
             None  # The (read, write) ends of a socket pair.
         )
@@ -25,27 +25,20 @@ class Inbox(Generic[T]):
         """A file descriptor for an event loop, which is readable while the queue is not empty."""
         with self._changed:
             if self._wakeup_sockets is None:
-                # The pair is (read end, write end). It holds one byte while the queue has items.
                 self._wakeup_sockets = socket.socketpair()
                 if self._items:
                     self._wakeup_sockets[1].send(b"\0")
             return self._wakeup_sockets[0].fileno()
 
     def put(self, item: T) -> None:
-        """Append an item. If the inbox was empty, make the wakeup socket readable for a watching event loop."""
         with self._changed:
             if self._wakeup_sockets is not None and not self._items:
-                # The pair is (read end, write end).
                 self._wakeup_sockets[1].send(b"\0")
             self._items.append(item)
             self._changed.notify()
 
     def take(self, timeout: float | None) -> T:
-        """Remove and return the oldest item. Raises TimeoutError if none arrives in time.
-
-        An event loop may watch the wakeup socket, which holds one byte while the inbox has items. Taking the last item
-        consumes that byte.
-        """
+        """Remove and return the oldest item. Raises TimeoutError if none arrives in time."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._items, timeout):
                 raise TimeoutError("no message arrived before the timeout")
@@ -55,7 +48,7 @@ class Inbox(Generic[T]):
             return item
 
     def close(self) -> None:
-        """Close the sockets that tell an event loop about new items. The loop must no longer be watching them."""
+        """Close the wakeup sockets. The event loop must no longer be watching them."""
         with self._changed:
             for end in self._wakeup_sockets or ():
                 end.close()

@@ -102,7 +102,7 @@ def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
     differ only in their last digits, so a prefix search finds all of them.
     """
     try:
-        # Mix the run number into the last `RUN_BITS` bits. The first run, number 0, keeps Celery's ID.
+        # The first run, number 0, keeps Celery's ID.
         return uuid.UUID(int=uuid.UUID(id).int ^ (run % (1 << RUN_BITS)))
     except (AttributeError, TypeError, ValueError):
         return None

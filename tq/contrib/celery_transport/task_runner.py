@@ -62,7 +62,6 @@ class CeleryWorkerApp:
     """Adapts a Celery app to the interface that ``tq.worker.handlers.load`` expects."""
 
     def __init__(self, app: Any) -> None:
-        """Register each task of the Celery ``app`` as a tq handler, and read the app's queues and brokers."""
         app.loader.init_worker()
         # The messages that a task's `retry` and `replace` send must go straight to the broker, and not into the
         # application's database transaction (a transactional outbox).
@@ -157,15 +156,10 @@ class LostTaskReporter(Observer):
     """
 
     def __init__(self, tasks: CeleryWorkerApp) -> None:
-        """Create the reporter. ``tasks`` is the adapted Celery app, through which it reaches Celery's main process."""
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Report a failure that the task's own process could not report, such as a crash of that process.
-
-        The report goes to the process from which task processes are forked (``fork_server``), which acts as Celery's
-        main process and logs it. If the task has a Sentry cron monitor, its check-in is closed as failed too.
-        """
+        """Report a failure to ``fork_server``, which also closes the task's Sentry cron check-in as failed."""
         # A task's process logs an exceeded time limit itself, before it exits.
         if self._tasks.fork_server is not None and failure.type != HARD_LIMIT and failure.context.queue != NOTICE_QUEUE:
             try:
@@ -266,7 +260,6 @@ def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, li
 
 
 def _always_give_up(_error: BaseException) -> str:
-    """Return the reason why tq must not retry after an error. For a Celery task, this applies to every error."""
     return "Celery manages the retries of this task"
 
 

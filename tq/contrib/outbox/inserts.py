@@ -69,11 +69,7 @@ def _choose_statement(cursor: Any) -> str:
 
 
 def is_instance(value: object, *class_paths: str) -> bool:
-    """Check ``value`` against classes of optional libraries without importing them.
-
-    Each path has the form ``module.Class``. If that module is not imported, ``value`` cannot be an instance, so it is
-    checked against the empty tuple, which matches nothing.
-    """
+    """Check ``value`` against classes of optional libraries without importing them."""
     paths = (path.rpartition(".") for path in class_paths)
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 

@@ -25,7 +25,6 @@ _PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
 def redact_url(url: str) -> str:
     """Return a valid database address without its password and, except for SQLite, without its parameters."""
     if url.lower().startswith("sqlite"):
-        # There are no known secrets to pass, so only text that looks like a password is masked.
         return redact(url, ())
     parts = _URL.match(to_libpq_url(url))
     if parts is None:

@@ -24,19 +24,12 @@ class ToolSteps(AbstractCapability[Any]):
     """Wraps all tools of a run, so that toolsets of any class need no ID and can be added at run time."""
 
     def __init__(self, waiting: frozenset[str], runs: Runs, make_durable: MakeDurable) -> None:
-        """Create the Pydantic AI capability (a plug-in for an agent) that turns tool calls into steps.
-
-        Args:
-            waiting: The names of the tools that must not become steps, because they wait for tasks or contain steps.
-            runs: Looks up the state that tq keeps for each agent run.
-            make_durable: Wraps a toolset so that each of its tool calls is recorded.
-        """
+        """``waiting`` names the tools that must not become steps, because they wait for tasks or contain steps."""
         self._waiting = waiting
         self._runs = runs
         self._make_durable = make_durable
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        """Wrap an agent run's toolset so that each tool call becomes a step, whose result is stored for replays."""
         if task_context() is not None:
             # The tools run in other coroutines, but their errors are raised in this one. tq tracks which coroutine
             # catches a step's error, so register this coroutine now, before the others are started from it.
@@ -53,17 +46,12 @@ class _StepToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        """Call a tool as a durable step, unless it is listed in ``waiting`` or has opted out of durability.
-
-        The call is listed in ``run.running_tools`` while it runs. If an error ends the agent run, this first waits for
-        the other tool calls from the same model response, so that they can finish and store their results.
-        """
+        """Call a tool as a durable step, unless it is listed in ``waiting`` or has opted out of durability."""
         run = self.runs.get(ctx)
         try:
             if name in self.waiting or tool.tool_def.durable is False:
                 return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-            # `run_step` identifies the model response. The event is set when this call ends, for calls that wait for
-            # it.
+            # The event is set when this call ends, for ``_wait_for_siblings``.
             step_and_event = (ctx.run_step, anyio.Event())
             run.running_tools.append(step_and_event)
             try:

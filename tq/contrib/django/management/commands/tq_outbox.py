@@ -44,9 +44,6 @@ class Command(MaskingCommand):
             raise CommandError(error.message) from error
 
     def _handle(self, options: dict[str, Any]) -> None:
-        """Validate the options and perform the one action that they select. By default, run the relay until it is
-        stopped.
-        """
         # Each option selects one rejected row of the outbox table, or all of them. It is None if it was not given.
         retry, drop = (
             admin.parse_row_option(f"--{name}", None if options[name] is None else str(options[name]))
