@@ -197,7 +197,6 @@ class Completed(Generic[T]):
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
-            # There is nothing to wait for or to record.
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
@@ -231,7 +230,6 @@ class Completed(Generic[T]):
                 yield flush_step_log(step_log)
             self._deadline_ms = step_log.stored_ms + timeout_ms  # The timeout counts from the record's cluster time.
         if not self._ready:
-            # Register the awaited tasks, the deadline, and whether a trio or anyio timeout surrounds the wait.
             with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
                 while not (yield from retry_during_outages(step_log, self._poll)):
                     step_log.waits.suspend_if_idle()

@@ -19,7 +19,6 @@ from tq.worker.context import AttemptContext
 
 
 def note_submission(context: AttemptContext, submission: EarlySubmission) -> None:
-    """Remember in memory that the running task, which has no step history yet, has submitted tasks."""
     # Despite its name, this method stores the submission.
     context.has_submitted(submission)
     if context.step_log is not None:
@@ -27,10 +26,7 @@ def note_submission(context: AttemptContext, submission: EarlySubmission) -> Non
 
 
 def record_early_submissions(context: AttemptContext) -> None:
-    """Add the submissions that the task made before its first step to its step history, so that a replay skips them.
-
-    Equal submissions are numbered, so that each gets a key of its own.
-    """
+    """Add the submissions that the task made before its first step to its step history, so that a replay skips them."""
     step_log = context.ensure_step_log()
     for name, fingerprint, outcomes in context.take_early_submissions():
         # The submission has already happened, so it is recorded even if no replay can recognize it.

@@ -52,7 +52,6 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
     """
     for_ms, until_ms = parse_until(until)
     context = context_for_wait("call `sleep()`")
-    # Outside a worker there is no step history, so sleep in the ordinary way.
     if context is None:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
         if current_loop_library():
@@ -67,10 +66,10 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 
 
 def _sleep_durably(context: AttemptContext, for_ms: int | None, until_ms: int | None) -> Effects[None]:
-    """Sleep inside a task, unless the step history shows that this sleep has already ended.
+    """Sleep for ``for_ms`` or until ``until_ms``, unless the step history shows that this sleep has already ended.
 
-    The sleep lasts ``for_ms``, or until the time ``until_ms``. Its record is normally found by its duration and by the
-    step before it. So that the task's code can change, a record that matches only one of the two is accepted too.
+    Its record is normally found by its duration and by the step before it. So that the task's code can change, a record
+    that matches only one of the two is accepted too.
     """
     previous_key = DurableOperation.previous_key()
     operation = DurableOperation(context, "sleep", _sleep_key(for_ms, previous_key))

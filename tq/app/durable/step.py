@@ -129,7 +129,6 @@ class _BaseStep(Generic[P, R]):
             warn_if_stray(self.identity.name)
         if CURRENT_STEP.get() is None:
             if context is not None:
-                # Warn if the task function has already returned, because the step will then never run.
                 check_not_dropped(context, self.identity.name)
             return context
         # The call is inside another step. A context without a channel to the broker is a placeholder outside a worker.
@@ -323,7 +322,6 @@ class Step(_BaseStep[P, R]):
         return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the step from a thread that the task started, as a child of the branch that created the step."""
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 

@@ -99,12 +99,7 @@ class _Wait:
         self.update_awaited_ids()
 
     def update_awaited_ids(self) -> None:
-        """Refresh the IDs of the awaited tasks in ``active``, the description that the worker uses to suspend the task.
-
-        A suspended task is woken when one of these tasks finishes. Each ID maps to whether the waiting task submitted
-        that task itself, in which case both are cancelled together. The IDs change if a newer submission replaces an
-        awaited task (debouncing).
-        """
+        """Refresh the awaited IDs in ``active``. They change if a newer submission replaces a task (debouncing)."""
         self.active.ids.clear()
         self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
 
@@ -136,7 +131,6 @@ class _Watcher:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
-        """Register a wait and its deadline, and wake the polling wait so that it includes the new one."""
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
@@ -152,7 +146,6 @@ class _Watcher:
             self._polling_wait.alarm.ring()
 
     def remove(self, wait: _Wait) -> None:
-        """Unregister a wait. If no other wait is polling or ending, wake the newest one to take over the polling."""
         for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
         del self._order[wait]
@@ -170,7 +163,6 @@ class _Watcher:
         """
         while True:
             check_wait(self._step_log.context, awaits_signal=bool(wait.active.signals))
-            # If the task function has already returned without awaiting this wait, log a warning and stop the caller.
             check_not_dropped(wait.operation.context, wait.operation.name)
             self._step_log.check_open()
             if self._ending_wait is wait:
@@ -239,12 +231,8 @@ class _Watcher:
     def _end_earliest_wait(self) -> Effects[bool]:
         """End the wait whose awaited task, signal or deadline became ready first.
 
-        ``_end_candidates`` is a heap of those events, ordered by the broker's clock. Two kinds of event need a further
-        check:
-
-        - A deadline counts only after the broker has reported on all awaited tasks and signals up to the deadline's
-          time, because one of them may have been ready earlier.
-        - A signal is fetched again, because a concurrent call may have consumed it.
+        A deadline counts only after all sources have been checked up to its time. A signal is fetched again, because a
+        concurrent call may have consumed it.
 
         Return True if a wait ended or the heap changed, so that the caller starts a new polling round. Return False if
         no wait can end yet.
@@ -327,7 +315,6 @@ class _Watcher:
         unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
         for wait, index, source in pending:
             if source not in unfinished and wait in self._waits:
-                # ``peek(0)`` returns the time at which the source became ready, or None, without waiting.
                 self._store_ready_time(wait, index, (yield from source.peek(0)))
         self._mark_checked(waits)
 

@@ -146,7 +146,6 @@ def _json_kinds(hint: Any) -> set[Any] | None:
     if get_origin(hint) is typing.Literal:
         return {_json_kind_of_value(value) for value in get_args(hint)}
     cls = get_origin(hint) or hint
-    # `_SPECIAL_KINDS` has the classes with a special encoding, such as a timedelta, which is written as a float.
     if cls in SCALAR_TYPES or cls in _SPECIAL_KINDS:
         return {_SPECIAL_KINDS.get(cls, cls)}
     if not isinstance(cls, type):

@@ -73,7 +73,6 @@ class ResultConverter:
         return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
-        """Return the cached result of ``find_list_shapes``."""
         cached = self._list_shapes.get(id(hint))
         if cached is None:
             cached = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)

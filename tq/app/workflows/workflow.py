@@ -378,9 +378,7 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
         return self if idempotency_key is None else type(self)(with_idempotency_key(self.nodes, idempotency_key))
 
     def new_ids(self) -> list[str]:
-        """Return an ID for each task or group in the workflow: the task's ``id`` option if it has one, or else a new
-        ID.
-        """
+        """Return an ID for each node: the task's ``id`` option if it has one, or else a new ID."""
         explicit_ids = [node.explicit_id for node in self.nodes]
         return [
             explicit or generated
@@ -388,11 +386,7 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
         ]
 
     def handle_for(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
-        """Build the workflow's handle from ``submitted``, which has the submission's outcome for each of ``nodes``.
-
-        A node is one task or group of the workflow. The handle gives the result of the last node in the chain, and also
-        holds a handle for each node in the chain and for each error handler. Nodes inside a group get no handle.
-        """
+        """Build the workflow's handle from each node's outcome. Nodes inside a group get no handle of their own."""
         app = self.app
         handles: dict[Role, list[Any]] = {role: [] for role in Role}
         for node, outcome in zip(self.nodes, submitted, strict=True):
@@ -468,11 +462,9 @@ class Group(Workflow[list[T]]):
         return await super().asubmit(idempotency_key=idempotency_key)  # type: ignore[return-value]
 
     def submit_by(self, task: AttemptRef) -> GroupHandle[T]:
-        """Submit this group as a member of the group that the running ``task`` belongs to."""
         return super().submit_by(task)  # type: ignore[return-value]
 
     async def asubmit_by(self, task: AttemptRef) -> GroupHandle[T]:
-        """Submit this group as a member of the group that the running ``task`` belongs to, from a coroutine."""
         return await super().asubmit_by(task)  # type: ignore[return-value]
 
 
