@@ -590,7 +590,6 @@ class SessionOperations:
 
 
 def completed(task: HeldTask, result: Any, content_type: str) -> OutcomeItem:
-    """Build the ``report_many`` item for a task that succeeded."""
     return OutcomeItem(*id_and_fence(task), *encode_result(result, content_type))
 
 
@@ -603,7 +602,6 @@ def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
 
 
 def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: Seconds | None) -> OutcomeItem:
-    """Build the ``report_many`` item for an attempt that failed."""
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
     return OutcomeItem(
         *id_and_fence(task),
@@ -623,17 +621,14 @@ def describe_error(error: str | BaseException) -> tuple[str, str, str]:
 
 
 def released(task: HeldTask) -> OutcomeItem:
-    """Build the ``report_many`` item that returns a task to its queue."""
     return OutcomeItem(*id_and_fence(task), RELEASE)
 
 
 def snoozed(task: HeldTask, seconds: Seconds) -> OutcomeItem:
-    """Build the ``report_many`` item that postpones a task."""
     return OutcomeItem(*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds))
 
 
 def cancelled(task: HeldTask) -> OutcomeItem:
-    """Build the ``report_many`` item that confirms a cancellation."""
     return OutcomeItem(*id_and_fence(task), CANCELLED)
 
 
