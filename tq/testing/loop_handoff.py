@@ -75,7 +75,6 @@ class HandoffLoop(ABC):
         self._is_loop_running = False
         self.is_exited = False
         self._failure: BaseException | None = None
-        # "External" work is a real socket or thread that a coroutine awaits. Virtual time stands still for it.
         self._external_wait_s = 0.0  # The real time that was spent waiting for such work without progress.
         # The real sockets and threads that must finish before virtual time may advance.
         self._awaited_external_count = 0
@@ -107,7 +106,6 @@ class HandoffLoop(ABC):
         self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
-        """Schedule a call for the next time that the loop runs."""
         self._pending_calls.append(function)
 
     @property
@@ -223,8 +221,7 @@ class HandoffLoop(ABC):
     def _awaits_independent_work(self) -> bool:
         """Return whether a coroutine awaits a real socket or thread that can finish while the simulation is paused.
 
-        An awaited thread may itself be calling the simulation, for example to submit a task. Such a thread (a
-        "secondary caller") cannot finish until the simulation runs, so it does not count.
+        A secondary caller does not count, because it cannot finish until the simulation runs.
         """
         return self._awaited_external_count > self.runtime.scheduler.secondary_caller_count
 

@@ -149,7 +149,6 @@ class SimRuntime(SimCluster):
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
-        # Runs the ``def`` task handlers. A handler that waits keeps the simulation running, so handlers can nest.
         self.sync_handlers = SyncHandlers(
             lambda timeout, is_set: self.drive(is_set, timeout),
             self._sleep_in_handler,
@@ -301,10 +300,10 @@ class SimRuntime(SimCluster):
             raise
 
     def _drive(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
-        """Alternate between doing all ready work and advancing virtual time, until ``is_done`` or ``end_ms``.
+        """Alternate between doing all ready work and advancing virtual time.
 
-        Return whether ``is_done`` became true. Time does not advance while another thread is ready to continue, or
-        while real sockets or threads are waking coroutines.
+        Time does not advance while another thread is ready to continue, or while real sockets or threads are waking
+        coroutines.
         """
 
         def is_over() -> bool:

@@ -85,13 +85,10 @@ class ThreadScheduler:
 
     @contextmanager
     def call(self, is_from_handler: bool) -> Iterator[None]:
-        """Give this thread exclusive control of the simulation during the block, except while the thread waits.
+        """Give this thread control during the block, except while the thread waits.
 
-        ``is_from_handler`` means that a task function started this thread. Raises ``InvalidState`` if the simulation
-        ends.
-
-        Blocks can be nested, because the simulation runs task functions that can call it again. After the inner block,
-        the thread's entry in ``_callers`` is restored to that of the outer block.
+        Raises ``InvalidState`` if the simulation ends. Blocks can be nested, because the simulation runs task functions
+        that can call it again.
         """
         thread_id = threading.get_ident()
         enclosing_call = self._callers.get(thread_id)
@@ -300,5 +297,4 @@ class ThreadScheduler:
 
     def _is_user_code_running(self) -> bool:
         """Return whether user code is running, which may be blocked on a thread that is waiting for the simulation."""
-        # User code runs in the thread that has control, and in synchronous task functions (handlers).
         return self.controlling_thread_id != NO_THREAD or self._count_handlers() > 0
