@@ -232,7 +232,6 @@ def build_starmap(task: SignatureTask, items: Iterable[Any]) -> group:
 def chunks(task: SignatureTask, items: Iterable[Any], size: int) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
-    # Take `size` items at a time, until that gives an empty list.
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
     return group([build_starmap(task, part) for part in parts])
 

@@ -81,7 +81,6 @@ def _create_uninitialized(error_class: type[Exception]) -> Any:
 
 
 def _format_message(error: Any) -> str:
-    """Serve as ``__str__`` of a converted error, so that it shows tq's message."""
     return str(error.message)
 
 

@@ -167,7 +167,6 @@ class MainProcess:
         return not portability.has_child_exited(self.pid)
 
     def on_worker_ready(self) -> None:
-        """Make the main process send the ``worker_ready`` signal, and start responding to ``celery inspect ping``."""
         self._send(READY)
         if self._ping_responder is not None:
             self._ping_responder.start()
@@ -373,7 +372,6 @@ class ForkLoop:
             _exit_process(code)
 
     def _reap(self) -> None:
-        """Collect the child processes that have exited, and send each task process's exit code to the worker."""
         self._lost_task_logger_pids = [pid for pid in self._lost_task_logger_pids if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)
@@ -389,9 +387,6 @@ class ForkLoop:
         self, name: str, parent_pid: int, arguments: list[str], pipe: int, shared_memory_fd: int = -1
     ) -> NoReturn:
         """Run tasks in a newly forked process, and then exit.
-
-        The process first drops the signal handling and file descriptors that it inherited from Celery's main process.
-        It then runs tq's task loop between Celery's process initializer and destructor.
 
         ``pipe`` connects the process to the worker. ``shared_memory_fd`` is a file that the worker can still read if
         the process dies, or -1.

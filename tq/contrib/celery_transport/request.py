@@ -91,7 +91,6 @@ class Request(request.Request):
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        """Note the task's error, let Celery handle the failure, and mark the task as finished."""
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, NON_FAILURE_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
@@ -128,7 +127,6 @@ class Request(request.Request):
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        """Let Celery handle an exceeded time limit. A hard limit also fails and finishes the task."""
         if self._delivery is not None and not soft:
             self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:

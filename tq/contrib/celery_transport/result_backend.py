@@ -233,8 +233,7 @@ class Results(KeyValueStoreBackend):
         the cluster's key-value store numbers the calls. From the second call on, the number is appended to the group ID
         and recorded in the chord's body under ``CALL_KEY``.
 
-        A transactional outbox writes the tasks to the application's database, and must work without a broker. The
-        member list is then kept locally, and is later sent with the last member.
+        An outbox must work without a broker, so the member list is then kept locally (``outbox_chords.py``).
         """
         group, *rest = header_result_args
         # With an outbox, the cluster's counter is unavailable, so a locally generated identifier serves as the suffix.
@@ -274,7 +273,6 @@ class Results(KeyValueStoreBackend):
         # The result is stored before the member is counted, because the last member reads all results immediately.
         if self._local.last_stored_id != member_request.id:
             self._store_chord_only_result(key + CHORD_ONLY_SUFFIX, member, member_request, state, result)
-        # The counter returns this member's position among the finished members. A member that runs again keeps it.
         (self._local.chord_position,) = self.client.update_key_values([("count", key, member, self._chord_ttl_s)])
         # The position is 0 after the chord has ended. Its errbacks may have run, so its body must not run as well.
         if not self._local.chord_position and state == states.SUCCESS:
@@ -297,7 +295,6 @@ class Results(KeyValueStoreBackend):
             self._local.chord_only_results = self._load_chord_only_results(
                 key + CHORD_ONLY_SUFFIX, int(chord_only_count or 0)
             )
-            # The body's delivery tag is derived from this value, so a body that is sent twice becomes one task.
             token = CURRENT_CHORD.set(member_request.group)
             try:
                 super().on_chord_part_return(member_request, state, result, **kwargs)
@@ -322,15 +319,13 @@ class Results(KeyValueStoreBackend):
             self.client.update_key_values([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
-        """Return the results that ``_store_chord_only_result`` has stored, by task ID."""
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of members in a chord. Celery calls this before it sends the last member.
 
-        The chord may be going to a transactional outbox in the application's database, which must work without a
-        broker. Its size and member list are then sent in the last member's message instead.
+        With an outbox, the last member's message carries the size and the member list instead (``outbox_chords.py``).
         """
         outbox_state = self._local.chords.set_size(group_id, chord_size)
         if outbox_state is None:
@@ -473,7 +468,6 @@ class Results(KeyValueStoreBackend):
                 del pending[id]
                 self._cache[id] = meta
                 if meta["status"] in states.PROPAGATE_STATES:
-                    # `is_cached` needs this, so that Celery can name the member that made a chord fail.
                     self._local.failed_id = id
                 if on_message is not None:
                     on_message(meta)

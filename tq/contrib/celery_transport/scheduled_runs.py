@@ -132,7 +132,6 @@ def install() -> None:
 
 
 def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
-    """Record the span and the Sentry check-in of a scheduled run, as ``celery beat`` would have done."""
     request = task.request
     monitoring = getattr(request, HEADER, None)
     if monitoring is None:

@@ -28,7 +28,7 @@ class TimeLimits:
     def __init__(self, soft: float | None, hard: float | None, end: Callable[[TimeLimits], None]) -> None:
         self._soft_s = soft
         self._hard_s = hard
-        self._on_hard_limit = end  # This exits the process.
+        self._on_hard_limit = end
         self._finished = threading.Event()
         self._outcome_lock = threading.Lock()  # Taken by whichever comes first: the task's end or the hard limit.
         self._pause_s: float | None = None  # Once `task_paused` is used: the longest time to pause the task's thread.
@@ -41,7 +41,6 @@ class TimeLimits:
             threading.Thread(target=self._watch, daemon=True).start()
 
     def __exit__(self, *error: object) -> None:
-        """Stop enforcing the limits, and restore the previous signal handler."""
         self._finished.set()
         # The watching thread takes this lock when the hard limit fires, and then exits the process. If that has already
         # begun, block here, so that the task does not also report an outcome.
@@ -63,7 +62,6 @@ class TimeLimits:
             self._resumed.set()
 
     def _watch(self) -> None:
-        """Wait for the task to finish. Interrupt it at the soft limit, and exit the process at the hard limit."""
         waited = 0.0
         if self._soft_s and not (self._hard_s and self._hard_s <= self._soft_s):
             if self._finished.wait(self._soft_s):

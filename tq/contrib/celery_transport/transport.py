@@ -179,7 +179,6 @@ class Transport(virtual.Transport):
         )
 
     def create_client(self) -> Client:
-        """Return a new tq client with the URL, options and TLS settings of kombu's connection, ``self.client``."""
         return create_client(self._url, self.client.transport_options, self.client.ssl)
 
     @property
@@ -284,7 +283,6 @@ class Transport(virtual.Transport):
         channel.deliver(item)
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
-        """Make Celery's event loop call ``on_readable`` whenever a received message is waiting in the inbox."""
         loop.add_reader(self.inbox.descriptor, self.on_readable, connection, loop)
         self._wakeup_timer = loop.call_repeatedly(WAKEUP_INTERVAL_S, _do_nothing)
 
@@ -294,10 +292,7 @@ class Transport(virtual.Transport):
             self._wakeup_timer.cancel()
 
     def on_readable(self, connection: Transport, loop: Any) -> None:
-        """Deliver the next received message to its consumer, if there is one, without blocking.
-
-        Celery's event loop calls this repeatedly for as long as messages are waiting.
-        """
+        """Deliver the next received message to its consumer, if there is one, without blocking."""
         try:
             self.drain_events(connection, timeout=0)
         except TimeoutError:

@@ -93,7 +93,6 @@ def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
 
 
 def _record(connection: Any, **_: Any) -> None:
-    """Record that this thread owns a newly opened Django connection, so that coroutines can find it."""
     # Connections that a coroutine opens, and extra ones outside of ``connections``, do not belong to the thread.
     if not _has_event_loop() and any(connection is registered for registered in connections.all(initialized_only=True)):
         _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection

@@ -20,11 +20,7 @@ _IMMEDIATE_METHODS: Final = {"delay_on_commit": "delay", "apply_async_on_commit"
 
 
 def patch_celery() -> None:
-    """Make Celery's ``delay_on_commit`` and ``apply_async_on_commit`` write to tq's transactional outbox.
-
-    This does nothing if Celery has not been imported and ``TQ_OUTBOX`` is not set, or if the methods are already
-    wrapped.
-    """
+    """Wrap the methods, unless they are already wrapped, or Celery is not imported and ``TQ_OUTBOX`` is not set."""
     if "celery" not in sys.modules and getattr(settings, "TQ_OUTBOX", None) is None:
         return
     try:

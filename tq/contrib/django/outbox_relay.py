@@ -120,14 +120,10 @@ class DjangoDatabase(Database):
             yield
 
     def read_only(self) -> AbstractContextManager[None]:
-        """Open a block for queries, which must not take a write lock.
-
-        On PostgreSQL, the block is still a transaction, because that is where tq sets its statement timeouts.
-        """
+        """On PostgreSQL, open a transaction even for queries, because that is where tq sets its statement timeouts."""
         return self.transaction() if self.is_postgresql else nullcontext()
 
     def redact(self, text: str) -> str:
-        """Mask the database's password and secret options in an error message, so that it is safe to show."""
         config = self._wrapper.settings_dict
         return redact_urls.redact(text, [str(config["PASSWORD"] or ""), *redact_urls.list_secrets(config["OPTIONS"])])
 

@@ -358,7 +358,6 @@ class Relay:
             return f"Also, {self._database.describe(error)}"
 
     def _check_schema(self) -> None:
-        """Warn once if the PostgreSQL outbox table still has the NOTIFY trigger of tq 0.3.0."""
         if self._is_schema_checked or not self._database.is_postgresql:
             return
         with self._database.read_only():
@@ -457,7 +456,6 @@ class Relay:
         return True
 
     def _build_sendable_condition(self) -> str:
-        """Return the SQL condition that selects the outbox rows that this relay may send now."""
         skipped = {"queue": self._skipped_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
         rows = f" AND seq NOT IN ({_join_numbers(self._skipped_rows)})" if self._skipped_rows else ""
         return f"error IS NULL{rows}" + "".join(
@@ -651,8 +649,7 @@ class Relay:
     def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:
         """Return the rows for this relay's cluster. The other rows stay in the outbox for their own relays.
 
-        A row's ``type`` column holds the task type and the addresses of the brokers that the row is meant for. Rows
-        with the same value are not selected again for ``RECHECK_MS``.
+        Rows with the same type and destination are not selected again for ``RECHECK_MS``.
         """
         own = []
         for row in rows:

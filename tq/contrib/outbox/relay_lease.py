@@ -36,7 +36,7 @@ class Lease:
         self._clock = RealClock()
         self._acquired_ms = 0  # The monotonic time since which this relay has held the lease.
         self.is_held = False
-        self.is_requested = False  # Whether this relay has asked the holder to hand the lease over.
+        self.is_requested = False
 
     def is_available(self) -> bool:
         """Check, without writing, that no other relay holds the lease (row 1 of the table).
@@ -93,7 +93,6 @@ class Lease:
         return self.is_held
 
     def has_request(self) -> bool:
-        """Return whether any relay has asked the holder to hand the lease over."""
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:

@@ -130,7 +130,6 @@ class Steps(BaseDurabilityCapability[Any]):
         """
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the agent, and register the run meanwhile, so that its steps can look up which run they belong to."""
         with self._runs.track(ctx):
             return await super().wrap_run(ctx, handler=handler)
 

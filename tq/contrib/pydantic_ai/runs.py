@@ -128,11 +128,7 @@ class Run:
         return _hash_position(self.first_request_key or self.identity, ctx, kind)
 
     def unanchored_position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return a hash of this agent run and of the point that it has reached, for an operation of the given ``kind``.
-
-        Unlike ``position``, this always uses the run's original identity, so the result is the same before and after
-        the run's first model request is answered.
-        """
+        """Like ``position``, but the result is the same before and after ``anchor`` has been called."""
         return _hash_position(self.identity, ctx, kind)
 
 
@@ -144,7 +140,6 @@ class Runs:
     """The runs of the agents that share one ``Steps`` object."""
 
     def __init__(self, key: RunKey | None) -> None:
-        # The user's ``key`` option, which identifies a run instead of its prompt, or None.
         self._key = key
         # The runs in progress, by the identity of their task's context and Pydantic AI's run ID.
         self._active: dict[tuple[int, str | None], Run] = {}
@@ -163,7 +158,6 @@ class Runs:
             yield
             return
         run = self._create(ctx)
-        # ``count_call`` returns how many runs with this identity the task has started before.
         run.identity = occurrence_key(run.identity, context.ensure_step_log().count_call(run.identity, None))
         key = (id(context), ctx.run_id)
         self._active[key] = run
@@ -202,5 +196,4 @@ class Runs:
             value = describe([item.data if isinstance(item, BinaryContent) else item for item in ctx.prompt])
         subject = digest(dump_canonical_json(value))
         agent_name = ctx.agent.name if ctx.agent is not None else None
-        # The arguments are the subject, the identity, and whether the user gave a key.
         return Run(subject, digest(b"agent\0", subject, dump_canonical_json(agent_name)), self._key is not None)
