@@ -139,7 +139,7 @@ def _apply_failure_policy(parameter: ResultParameter, rows: Rows) -> Rows:
     for row in rows:
         if row[INPUT_STATE] == PURGED:
             raise InvalidRequest(
-                f"argument {parameter.encode()[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
+                f"argument {parameter.name!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
             )
     return [row for row in rows if row[INPUT_STATE] in ("completed", GROUP)]
 

@@ -167,9 +167,7 @@ class RawBody(AnyJson):
 
 @attrs.frozen
 class Base64:
-    """A validator for binary data that is sent as a Base64 string."""
-
-    max_bytes: int = limits.PAYLOAD_BYTES_MAX
+    """A validator for binary data that is sent as a Base64 string. The broker limits its size."""
 
     @property
     def schema(self) -> Schema:

@@ -188,7 +188,7 @@ OUTCOME: Final = Record(
     fence=FENCE,
     outcome=Choice("completed", "failed", "released", "snoozed", "cancelled"),
     result=AnyJson(),
-    result_base64=Base64(limits.RESULT_BYTES_MAX),
+    result_base64=Base64(),
     content_type=String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
     error=String(0, limits.ERROR_TEXT_BYTES_MAX),
     permanent=Boolean(),
@@ -259,7 +259,7 @@ async def keep_checkpoint(
     id: Id,
     task: Id,
     fence: Annotated[str, FENCE],
-    data_base64: Annotated[bytes | None, Nullable(Base64(limits.CHECKPOINT_BYTES_MAX))],
+    data_base64: Annotated[bytes | None, Nullable(Base64())],
 ) -> None:
     """Save a checkpoint for the task's next attempt. Null deletes the checkpoint."""
     await context.client.session(id).checkpoint((task, int(fence)), data_base64)
