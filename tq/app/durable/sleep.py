@@ -72,11 +72,15 @@ def _sleep_durably(context: AttemptContext, for_ms: int | None, until_ms: int | 
     that matches only one of the two is accepted too.
     """
     previous_key = DurableOperation.previous_key()
-    operation = DurableOperation(context, "sleep", _sleep_key(for_ms, previous_key))
-    # Match a sleep that followed the same step, but had another duration.
-    operation.same_place = partial(_follows, previous_key)
-    # Match a sleep that had the same duration, but followed another step.
-    operation.same_call = lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms
+    operation = DurableOperation(
+        context,
+        "sleep",
+        _sleep_key(for_ms, previous_key),
+        # Matches a sleep that followed the same step, but had another duration.
+        same_place=partial(_follows, previous_key),
+        # Matches a sleep that had the same duration, but followed another step.
+        same_call=lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms,
+    )
     is_recorded = yield from operation.begin()
     # A sleep stores no result, so a stored outcome is an error, which `replay` raises again. A sleep that ended
     # normally in an earlier run has only `has_ended` set, and returns immediately.
