@@ -277,8 +277,13 @@ class Step(_BaseStep[P, R]):
             # A decorator has wrapped an `async def` function in a `def` function that returns its coroutine.
             return self._call_async(args, kwargs)  # type: ignore[return-value]
         context = self._recording_context()
-        if context is None:
-            return self._call_unrecorded(args, kwargs)
+        if context is None:  # A method for this case would add a frame to each level of a recursive step.
+            if (limits := self._bind_limits(args, kwargs)) is None:
+                with standalone_context(self.identity.name):
+                    return self.function(*args, **kwargs)  # type: ignore[no-any-return]
+            if current_loop_library():
+                raise _blocking_call_error(self.identity.name)
+            return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
         if current_loop_library():
             raise _blocking_call_error(self.identity.name)
         _check_transaction(self.identity.name)
@@ -310,16 +315,6 @@ class Step(_BaseStep[P, R]):
             raise delivered from delivered.__cause__
         run_effects(call.deliver())
         return value
-
-    def _call_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
-        """Call the function outside a worker, or inside another step, where the step's limits still apply."""
-        limits = self._bind_limits(args, kwargs)
-        if limits is None:
-            with standalone_context(self.identity.name):
-                return self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        if current_loop_library():
-            raise _blocking_call_error(self.identity.name)
-        return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         enter_thread(self._creator_branch)

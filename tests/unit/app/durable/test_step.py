@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import traceback
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -747,3 +748,11 @@ def test_new_code_that_drops_a_step_still_makes_progress() -> None:
     runs.result()
     assert [step.kind for step in runs.steps] == [Kind.RESULT, Kind.RESULT, Kind.PASSED, Kind.RESULT]
     assert runs.progress_flags == [False, False, False, True]
+
+
+def test_recursive_step_adds_one_frame_to_each_level() -> None:
+    @step
+    def count_frames(levels: int) -> int:
+        return count_frames(levels - 1) if levels else len(traceback.extract_stack())
+
+    assert count_frames(10) - count_frames(0) == 2 * 10
