@@ -9,12 +9,8 @@ import enum
 from typing import Any, Final
 
 from tq.broker.cluster.status_fanout import STATUS_RESPONSE
-from tq.broker.core.context import NodeContext
 from tq.errors import ProtocolError
 from tq.model import cbor
-from tq.raft.transport.frames import CHANNEL_STATUS
-
-READERS_INTERVAL_MS: Final = 1_000
 
 
 class Notice(enum.IntEnum):
@@ -25,7 +21,7 @@ class Notice(enum.IntEnum):
     ADDRESS = JOIN_REQUEST + 2  # See ``address_change.py``.
     REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
     OUTCOMES = JOIN_REQUEST + 4  # See ``replica_comparison.py``.
-    READERS = JOIN_REQUEST + 5  # See ``ReaderNotices``.
+    READERS = JOIN_REQUEST + 5  # See ``reader_notices.py``.
     CORRUPTION = JOIN_REQUEST + 6  # See ``corruption_reports.py``.
 
 
@@ -47,22 +43,3 @@ def decode(message: bytes) -> Any:
     except (TypeError, ValueError) as error:
         raise ProtocolError(f"cannot decode a notice from another node: {error}") from error
     return fields
-
-
-class ReaderNotices:
-    """Tells the leader that clients are reading from this follower, so that it does not batch the follower's updates.
-
-    The leader cannot see those clients, because a follower serves reads, waits and subscriptions itself. The notices
-    affect only latency. Releases before 0.6.0 ignore them and send none.
-    """
-
-    def __init__(self, context: NodeContext) -> None:
-        self._context = context
-        self._next_ms = 0
-
-    def send_if_due(self) -> None:
-        context = self._context
-        leader = context.node.leader_id
-        if leader is not None and leader != context.id and (now_ms := context.clock.monotonic_ms()) >= self._next_ms:
-            self._next_ms = now_ms + READERS_INTERVAL_MS
-            context.send(leader, CHANNEL_STATUS, encode(Notice.READERS, {}))

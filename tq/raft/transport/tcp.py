@@ -84,10 +84,9 @@ class Writer:
 class PeerTransport:
     """Maintains the connections to all peers, and accepts connections from them.
 
-    The connections are unencrypted unless ``use_tls`` is called.
-
     Args:
         peers: the address of each peer. If a later address from ``set_peers`` fails, this one is tried too.
+        tls: the server's and the client's context, or None for unencrypted connections.
 
     Attributes:
         table: the connection state. Send messages through it.
@@ -99,6 +98,7 @@ class PeerTransport:
         *,
         peers: Mapping[str, Address],
         secret: bytes,
+        tls: tuple[SSLContext, SSLContext] | None,
         on_read: OnRead = lambda: None,
         clock: Clock,
         random: Random,
@@ -117,8 +117,7 @@ class PeerTransport:
         self._failed_attempts = dict.fromkeys(peers, 0)
         self._on_read = on_read
         self._clock = clock
-        self._server_tls: SSLContext | None = None
-        self._client_tls: SSLContext | None = None
+        self._server_tls, self._client_tls = tls or (None, None)
         # Cancelling a peer's scope interrupts its current backoff, connection attempt or connection.
         self._connect_scopes = {peer: trio.CancelScope() for peer in peers}
         self._nursery: trio.Nursery | None = None

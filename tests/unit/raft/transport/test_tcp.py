@@ -88,6 +88,7 @@ class Peer:
             callbacks,
             peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
             secret=self.secret,
+            tls=None,
             clock=self.clock,
             random=RealRandom(),
         )
