@@ -751,7 +751,7 @@ def test_new_code_that_drops_a_step_still_makes_progress() -> None:
 
 
 def test_recursive_step_adds_one_frame_to_each_level() -> None:
-    @step
+    @step(name="count_frames")
     def count_frames(levels: int) -> int:
         return count_frames(levels - 1) if levels else len(traceback.extract_stack())
 
