@@ -61,7 +61,7 @@ class ByteSink(Protocol):
 
 
 def _zero_clock() -> float:
-    """Return a constant time, so that a turn never ends. That suffices if requests arrive one at a time."""
+    """Return a constant time, which disables the time limit per turn. Requests that arrive singly do not need it."""
     return 0.0
 
 

@@ -52,9 +52,9 @@ class NodeReplacement:
     def replace(self, name: object, incarnation: object, done: AdmissionCallback, *, is_repair: bool = False) -> None:
         """Let the member ``name`` rejoin the cluster with a new data directory, for example after it lost its disk.
 
-        ``done`` is called when the log entry that admits the new incarnation is committed. If ``incarnation`` is None,
-        this only validates that a replacement is possible, and calls ``done`` immediately. ``is_repair`` means that
-        ``NodeRepair`` has validated the request, and the member may be running.
+        ``incarnation`` is the new directory's ID. ``done`` is called when the log entry that admits the directory is
+        committed. If ``incarnation`` is None, this only validates that a replacement is possible, and calls ``done``
+        immediately. ``is_repair`` means that ``NodeRepair`` has validated the request, and the member may be running.
 
         Raises:
             NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.

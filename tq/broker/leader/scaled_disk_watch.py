@@ -1,7 +1,8 @@
 """Disk space protection for an embedded queue, whose reserve follows the size of its data.
 
 The fixed reserve of ``disk_watch.py`` is so large that small writes need no check. This one has no such margin, so it
-maintains these invariants. *Space* is the free space together with the reserve.
+maintains these invariants. In them, the *reserve* is the preallocated one (``DiskReserve``), and *space* is the free
+space together with the reserve.
 
 - The space covers the *floor*: a replay of everything since the last checkpoint, and then a purge. A command that would
   add data beyond that is rejected, however small it is.

@@ -308,7 +308,7 @@ def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> 
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
-    # No log grows by an entry per microsecond, so this is above every index of the old cluster.
+    # No log grows by an entry per microsecond, so the Unix time in microseconds is above all of the old indexes.
     last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
     # Each session is closed by its own entry. These entries take the indexes just below ``last_index``.

@@ -121,9 +121,10 @@ class CertificateMonitor:
         return versions
 
     def _load(self) -> tuple[SSLContext | None, tuple[SSLContext, SSLContext] | None, dict[str, float], list[str]]:
-        """Return the TLS contexts for clients and for peers, the expiry times, and reasons why others may reject them.
+        """Return the TLS contexts for clients and for peers, the expiry times, and the certificates' problems.
 
-        The contexts are None for connections that use no TLS.
+        The contexts are None for connections that use no TLS. A problem is a reason why clients or other nodes may
+        reject a certificate.
         """
         problems: list[str] = []
         has_peers = self._peers is not None and self._config.tls.is_enabled

@@ -98,4 +98,5 @@ class SocketTransport:
 
 
 def _reject_early_send(_data: bytes | memoryview) -> int:
+    """Replace ``send`` until ``negotiate`` has run, so that nothing is sent unencrypted to a TLS client."""
     raise ConnectionAbortedError("cannot send before the TLS handshake has finished")
