@@ -164,7 +164,7 @@ class ElectionState:
         return True
 
     def on_prevote_granted(self, now_s: float) -> None:
-        """Skip this node's slot in a fast failover, because the other node may be starting an election."""
+        """Skip this node's slot in a fast failover, because the prevote's recipient may be starting an election."""
         if now_s < self._fast_failover_end_s:
             self.deadline_s = max(self.deadline_s, now_s + self._fast_failover_interval_s)
 

@@ -314,9 +314,10 @@ class Leader:
         return peer.is_voter and len(others) == 1 and others[0].match_index >= peer.match_index
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
-        """Resume replication after the last entry that the peer has matched, or send ``Lost`` to make it stop.
+        """Resume replication after the last entry that the peer has matched.
 
-        Any rejection shows that the peer is reachable, so it counts toward the leader's quorum check.
+        A peer that has lost acknowledged entries is instead sent ``Lost``, which stops that node. Any rejection shows
+        that the peer is reachable, so it counts toward the leader's quorum check.
         """
         progress = self._record_response(peer, reject, now_s)
         if progress.is_voter:

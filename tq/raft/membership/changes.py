@@ -191,7 +191,8 @@ class Membership:
     def check_incarnation(self, peer: str, incarnation: Incarnation, index: int, committed_index: int) -> str | None:
         """Return why ``peer`` may not connect with the data directory ``incarnation``, or None if it may.
 
-        ``index`` is the log entry that the peer claims admitted its directory.
+        ``index`` is the log entry that the peer claims admitted its directory. This node may be behind, so it accepts
+        the peer if that entry is not committed here yet, or if an uncommitted list names the directory.
         """
         committed = self._get_committed_records(committed_index)
         committed_record = committed.get(peer)
