@@ -3,7 +3,7 @@
 The ``singles`` load speaks the wire protocol directly over many sockets from one thread, so that it measures the broker
 rather than 64 client threads. The other loads use the normal client. Each generator reports that it is ready and then
 waits for a gate file that contains the common start time, so Python's startup is never measured. Every load function
-returns the number of tasks and the duration of each request.
+returns the number of tasks and the duration of each request in seconds.
 """
 
 from __future__ import annotations

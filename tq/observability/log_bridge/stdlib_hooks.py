@@ -422,7 +422,7 @@ def _has_default_format(handler: logging.Handler) -> bool:
 
 
 def _is_console(handler: logging.Handler) -> bool:
-    """A rich handler counts as a console handler only in a text log."""
+    """Return whether this is a console handler. A rich handler counts as one only in a text log."""
     if isinstance(handler, logging.StreamHandler):
         return is_standard_stream(handler.stream)
     return not log_setup.is_json() and _is_rich(handler)
