@@ -14,7 +14,7 @@ from functools import partial
 from importlib.metadata import version
 from typing import IO
 
-from tests.tools.peers import mark, profiled, rounds
+from tests.tools.peers import mark, profiled, rounds, task_path
 from tests.tools.peers.common import ROOT, Runs
 from tq import App
 from tq.bench.processes import TQ_COMMAND, Process, Sandbox, start_all
@@ -36,6 +36,8 @@ def table(only: str, round_count: int) -> Iterator[str]:
     }
     results = rounds.alternate({name: run for name, run in measurements.items() if only in name}, round_count)
     yield from rounds.format_medians(results, COLUMNS, "Operation")
+    yield ""
+    yield from task_path.table()
     yield ""
     yield f"{round_count} rounds · tq {version('tq')} · Python {sys.version.split()[0]}"
 
