@@ -2,8 +2,10 @@
 
 Machines lose power, and processes are killed or paused. Connections between nodes are reset or partitioned, sometimes
 in one direction only. Raft messages are lost, duplicated and delayed. Disks are slow, fail and fill up. Clocks drift,
-and one may jump. The scenario then clears all faults and finishes all work. The run is validated by the Raft checkers,
-by the client and worker history, and by a replay of the log.
+and one may jump. The seed also selects the features that a run uses, and whether its members change.
+
+At the end, the scenario clears all faults. The cluster must then finish all work and reach the same state on every
+node. The run is validated by the Raft checkers, by the client and worker history, and by a replay of the log.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 LMDB can abort the process on a corrupt page, and an unreadable sector in its memory map raises SIGBUS. The pages are
 therefore read with ordinary system calls (``lmdb_pages.py``). The caller must hold a read transaction on the commit, so
 that its pages are not reused.
+
+The daily scan counts the rows only of tables that fit in one of its steps.
 """
 
 from __future__ import annotations

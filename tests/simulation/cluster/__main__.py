@@ -84,6 +84,7 @@ def _workflows(seed: int) -> int:
 
 
 def kinds() -> list[Kind]:
+    """Return the kinds that ``--kind`` can select. Each scenario's module describes its workload and its faults."""
     return [
         Kind("cluster", "three-broker scenarios", _cluster),
         Kind("group", "Raft scenarios with three to seven members", _group),

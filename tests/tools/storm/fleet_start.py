@@ -2,6 +2,8 @@
 
 Each stand-in replays a real worker's registration, schedules and first claim under its own session ID, and then pings
 once a second. It uses plain text, runs no tasks and never reconnects after HELLO. All processes share this machine.
+``large_app.py`` defines the application. The exit status is 0 if there is no election and no other submission takes a
+second.
 
 The fleet has its own process, so that it cannot block the submitter. The report includes how late the submitter woke
 from its pauses. If that is a large part of the longest delay, the machine was too busy for a valid measurement.

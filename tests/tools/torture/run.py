@@ -9,6 +9,15 @@
 
 Rounds limit the checker's memory use in long runs, and report a violation early.
 
+The clients send every kind of request at full speed, and a fault is injected every second or two. These modules define
+the rules:
+
+    tq/sim/checkers/history.py  requests and responses
+    ledger.py                   the effects of durable tasks, which they record in an external ledger
+    document_checks.py          named limits, batches, hooks and stored values
+    hangs.py                    timeouts of calls
+    final_state.py              the nodes' final states
+
 Retention purges child tasks, compensations and hooks after ``PARTS_KEEP_SECONDS`` unless another task needs them. The
 other tasks stay, because the checker needs their final states.
 

@@ -1,4 +1,17 @@
-"""Measures each embedded queue's speed and cost to its host. docs/internals/benchmarks.md has the method."""
+"""Measures each embedded queue's speed and cost to its host. docs/internals/benchmarks.md has the setup and targets.
+
+- **Idle memory** is the proportional set size (PSS) of all processes, a second after one task, minus that of the
+  application without a queue.
+- **CPU time to start** covers all processes until the first result, including Python and FastAPI. The database and the
+  bytecode already exist.
+- **Time to resume.** All processes are killed during a step. The time runs from the restart until that step runs again.
+- **Backlog and steps.** Handlers block until the backlog is submitted, which is a second's work at the rate of a
+  warm-up. The time runs from their release until all have run and the last submission has its result. Tasks receive
+  1 KB, and durable functions have five steps.
+- **Added request latency.** One client calls an empty ``async def`` route with pauses of 2 ms, while four threads
+  process a backlog. The idle latency is subtracted. For the equal rate, each handler sleeps until its turn. At the peak
+  rate, a faster queue does more work.
+"""
 
 from __future__ import annotations
 
