@@ -1,4 +1,4 @@
-"""The step record of a received signal, which is the only kind of record whose fields the broker reads.
+"""The step record of a received signal.
 
 Storing the record removes the signal from the task's mailbox (``tq/statemachine/durable/mailbox.py``). The row is that
 of a step's result (``step_record.py``), followed by the signal's name and its number in the mailbox.

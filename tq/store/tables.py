@@ -12,7 +12,7 @@ class Table(enum.IntEnum):
     NAMES = 1  # queue and type names to small numbers, and back
     TASKS = 2  # id -> packed header (state, attempt, fence, times ...)
     SPECS = 3  # id -> the immutable task spec, including the payload
-    READY = 4  # (queue, type, descending priority, index, ordinal) -> id
+    READY = 4  # (queue, lane, descending priority, index, ordinal) -> id
     TIMERS = 5  # (kind, time, id): pending timers
     HELD = 6  # (session, id) -> fence: tasks that a session is running
     ENDED = 7  # (state, end time, id): finished tasks, oldest first

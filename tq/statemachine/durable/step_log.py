@@ -1,9 +1,18 @@
 """The step log, which stores a durable task's steps so that a later attempt can replay them.
 
 The log is a sequence of records, numbered from 0 across all attempts. The REMEMBER command appends to it. Only the
-running attempt may write, and only the next record, so late or repeated writes change nothing. The state machine treats
-records as opaque bytes (``tq/model/step_record.py`` defines their encoding), except that it reads their kind to decide
-which workers can replay them. They stay until the task is purged, whatever its final state.
+running attempt may write, and only the next record, so late or repeated writes change nothing. The records stay until
+the task is purged, whatever its final state.
+
+``tq/model/step_record.py`` defines their encoding. In the state machine, only views call its ``decode``, which gains
+fields over time. Applying the log reads just these parts, each with its own parser:
+
+- The kind, to decide which workers can replay the record (``tq/model/divergence.py``).
+- The receipt of a signal (``tq/model/signal_record.py``).
+- The write of a stored value (``tq/model/value_record.py``).
+- The items that a run passes to the next run (``tq/model/handover_record.py``).
+- The records of a task that has ``wait_for_cleanup`` (``tq/model/cleanup_rows.py``).
+- The IDs of the tasks, groups and promises that a record refers to (``record_ids.py``).
 
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
