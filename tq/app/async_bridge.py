@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
 T = TypeVar("T")
-REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker.
+REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker, where one task may start thousands of short requests.
 SHORT_METHODS: Final = SUBMIT_METHODS | {
     method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry)
 }

@@ -28,7 +28,7 @@ def program(command: str = "", **defaults: str) -> None:
         with permanent_imports():
             from tq.cli.main import main
     except KeyboardInterrupt:
-        raise SystemExit(130) from None
+        raise SystemExit(130) from None  # This is the conventional exit status after SIGINT.
     except ModuleNotFoundError as error:
         raise SystemExit(_format_missing_dependency(error)) from error
     try:

@@ -59,7 +59,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         return self.sync_driver.begin(make, deadline_ms)
 
     async def _await_reply(self, call: Call) -> Any:
-        """If the caller is cancelled, the request is abandoned, but it may still take effect."""
+        """Return the reply or raise the error. A cancelled caller abandons the request, which may still take effect."""
         try:
             await self.sync_driver.wait_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:

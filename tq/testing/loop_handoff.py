@@ -221,7 +221,8 @@ class HandoffLoop(ABC):
     def _awaits_independent_work(self) -> bool:
         """Return whether a coroutine awaits a real socket or thread that can finish while the simulation is paused.
 
-        A secondary caller does not count, because it cannot finish until the simulation runs.
+        An awaited thread that is itself calling the simulation (a secondary caller) does not count, because it cannot
+        finish until the simulation runs.
         """
         return self._awaited_external_count > self.runtime.scheduler.secondary_caller_count
 

@@ -217,7 +217,7 @@ class SimRuntime(SimCluster):
             super()._watch_broker(host, broker)
 
     def _serve(self, host: Host) -> None:
-        """A single node has no peers, so it skips the checks of Raft's safety rules."""
+        """Run a host's due work. A single node has no peers, so it skips the checks of Raft's safety rules."""
         if self.is_single_node:
             host.serve()  # The base class would run the safety checks after this call.
         else:

@@ -83,6 +83,7 @@ class CsrfGuard:
                 # The browser addressed this server's own port, so no proxy has changed the port. The origin has a
                 # different port, so the page comes from another server on the same host.
                 return False
+        # A proxy may have rewritten both host headers, so an origin whose name the operator has listed is accepted too.
         return origin_name in self._hosts
 
     def _is_allowed_host(self, host: str) -> bool:

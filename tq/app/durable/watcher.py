@@ -153,6 +153,7 @@ class _Watcher:
             self._ending_wait = None
         if self._polling_wait is wait:
             self._polling_wait, self._is_long_polling = None, False
+        # The remaining waits are all asleep, so wake the newest one to take over the polling.
         if self._waits and self._polling_wait is None and self._ending_wait is None:
             next(reversed(self._waits)).alarm.ring()
 
@@ -282,7 +283,7 @@ class _Watcher:
         finally:
             if self._polling_wait is wait:
                 self._is_long_polling = False
-            elif self._polling_wait is not None:
+            elif self._polling_wait is not None:  # A wait that was added meanwhile has taken over the polling.
                 self._polling_wait.alarm.ring()
         self._mark_checked([wait])
 

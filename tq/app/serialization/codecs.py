@@ -248,6 +248,7 @@ class JsonCodec:
     # ---- Caches --------------------------------------------------------------------------------------
 
     def _create_argument_cache(self, hints: Hints) -> _ArgumentCache:
+        """Store a new cache under ``id(hints)``, which works because a function always passes the same object."""
         _clear_if_full(self._argument_caches)
         cache = self._argument_caches[id(hints)] = _ArgumentCache(
             hints, is_raw_bytes=_is_raw_bytes(hints), converters={}

@@ -98,7 +98,8 @@ class Destinations:
     def find_objection(self, client: Client, destination: str, created_ms: int) -> str | None:
         """Return why an outbox row must not be submitted through ``client``, or None if it may be submitted.
 
-        The row may be submitted if it has no destination, or if those addresses belong to the client's cluster.
+        ``destination`` holds the broker addresses for which the row was written. The row may be submitted if it has
+        none, or if they belong to the client's cluster.
 
         In two cases that cannot be proven. It is then assumed, and a warning is logged once:
 

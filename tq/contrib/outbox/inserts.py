@@ -69,7 +69,7 @@ def _choose_statement(cursor: Any) -> str:
 
 
 def is_instance(value: object, *class_paths: str) -> bool:
-    """Check ``value`` against classes of optional libraries without importing them."""
+    """Check ``value`` against classes of optional libraries, given as ``module.Class``, without importing them."""
     paths = (path.rpartition(".") for path in class_paths)
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 

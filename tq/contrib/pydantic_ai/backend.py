@@ -141,6 +141,7 @@ class _BoundOperation:
         step: AsyncStep[[], Any] = AsyncStep(call_as_durable_unit, lambda: key, name=name, second_key=position)
         stored = await (record_if_no_nested_operations(step, call) if is_output and is_ordinary_task else step())
         payload = records.unpack_tool_result(stored)
+        # If the tool has not run, the result was replayed, so add the token usage that was stored with it.
         if (usage := payload.pop("usage", None)) is not None and not has_run:
             ctx.usage.incr(records.CODEC.load(RunUsage, usage))
         return payload

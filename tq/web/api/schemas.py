@@ -366,7 +366,11 @@ class Record:
         requires: Mapping[str, str] = {},
         **validators: Validator,
     ) -> None:
-        """``exclusive_pairs`` must not both be present, and ``requires`` maps a field to one that must accompany it."""
+        """Define the object, whose fields ``factory`` receives.
+
+        The two fields of an exclusive pair must not both be present. ``requires`` maps a field to another field that
+        must accompany it.
+        """
         self.factory = factory
         self.exclusive_pairs = exclusive_pairs
         self.requires = requires
