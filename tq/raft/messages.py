@@ -2,7 +2,7 @@
 
 Every message carries the sender's term at the time when it was created, and the term is never updated afterwards. The
 connection identifies the sender. ``decode`` raises ProtocolError unless each field has exactly the declared type, so no
-other module checks types. ``docs/internals/raft.md`` lists the fields.
+other module checks types. The fields follow in the order of their class.
 
 Entries include their type byte. It must be 1, which prevents PySyncObj from unpickling them.
 
