@@ -51,6 +51,7 @@ Factory = Callable[..., Any]
 Location = Literal["process", "child", "trio", "asyncio"]
 
 RUNTIMES: Final[dict[str, Location]] = {"async": "trio", "asyncio": "asyncio"}
+"""The event loop of each executor that runs ``async def`` handlers."""
 
 
 # ---- planning -----------------------------------------------------------------------------------------
