@@ -226,7 +226,7 @@ class Read:
     id: str
     state: str | None
     fence: int
-    linear: bool = False
+    linear: bool = False  # Whether the client asked for a linearizable read
 
 
 @attrs.frozen
