@@ -186,6 +186,7 @@ class ApplyContext:
         return QueueScope(tuple(session.queues if key is None else key.queues))
 
     def change_settings(self, **changes: int) -> None:
+        """Change and store some of the cluster-wide settings."""
         self.settings = attrs.evolve(self.settings, **changes)
         save_settings(self.txn, self.settings)
 

@@ -27,6 +27,8 @@ class EventRun(NamedTuple):
 
 
 class EventBatch:
+    """A sequence of events in which consecutive similar events are stored together as one run."""
+
     __slots__ = ("runs",)
 
     def __init__(self) -> None:

@@ -41,11 +41,15 @@ def required_format(commands: Sequence[Command]) -> int:
 
 
 def preferred_format(commands: Sequence[Command]) -> int:
-    """Return the format that the leader uses for these commands once all voters support it."""
+    """Return the format that the leader uses for these commands once all voters support it.
+
+    This can be higher than the format that the commands require, because a newer format can have better rules for them.
+    """
     return max([command.preferred_format for command in commands], default=1)
 
 
 def check_format(format_: object, index: int) -> None:
+    """Stop the node if this version cannot apply the entry's format."""
     if format_.__class__ is not int:
         raise UnsupportedFormat(
             f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"

@@ -42,6 +42,7 @@ _FORECAST_MS_MAX: Final = 30 * limits.DAY_MS
 
 
 def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
+    """Apply a batch of changes to the key-value store, and return one response for each change."""
     return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
@@ -99,6 +100,7 @@ def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, unti
 
 
 def expire(ctx: ApplyContext, command: NotesExpire) -> int:
+    """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
     for count, (expiry_key, _) in enumerate(expired):
@@ -122,6 +124,7 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
+    """Return the log time at which the next key-value entry expires, or None if there are no entries."""
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
     if not rows:
         return None
@@ -146,6 +149,7 @@ def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: i
 
 
 def _remove(ctx: ApplyContext, key_hash: bytes, existing: Row) -> None:
+    """Delete a key's row (``existing``), and its entry in the index of expiry times. A row starts with that time."""
     ctx.txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
     ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
     ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)

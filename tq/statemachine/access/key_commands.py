@@ -103,8 +103,8 @@ def revoke_key(ctx: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqErro
 def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqError:
     """Replace an API key's secret, and return the key's view or an error.
 
-    The previous secret stays valid for ``command.keep_ms``. If the new one is already current, the request is a repeat
-    and changes nothing.
+    The previous secret stays valid for ``command.keep_ms``. A secret is ``(scheme, hash, valid until)``. If the scheme
+    and hash are already current, the request is a repeat and changes nothing.
     """
     key, secret = ctx.keyring.find(command.key), _new_secret(command.secret)
     if key is None:
@@ -141,6 +141,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
+    """Mark an API key as revoked or, without ``is_revoked``, as expired. Store it and return it."""
     key = attrs.evolve(key, ended_ms=ctx.time_ms, is_revoked=is_revoked)
     ctx.keyring.put(ctx.txn, key)
     # This makes the broker close the key's connections and worker sessions.

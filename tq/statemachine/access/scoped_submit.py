@@ -24,7 +24,8 @@ from tq.statemachine.views import queries
 def is_needed(tasks: Collection[Spec], *, has_groups: bool, has_manifests: bool = False) -> bool:
     """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
-    With manifests, any task may receive a unique key, and a task in the default queue may be redirected.
+    The check is needed if the submission has both a unique key and a dependency or group. With manifests, any task may
+    receive a unique key, and a task in the default queue may be redirected.
     """
     has_references = has_groups or any(task.depends_on for task in tasks)
     if has_manifests:

@@ -36,10 +36,12 @@ _BIT_COMBINATIONS: Final = tuple(
 
 
 def type_of(lane: int) -> int:
+    """Return a lane's task type number."""
     return lane & _TYPE_MASK
 
 
 def lanes_of(type_: int) -> list[int]:
+    """Return all possible lanes of a task type."""
     return [type_ | bits for bits in _BIT_COMBINATIONS]
 
 

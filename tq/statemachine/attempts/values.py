@@ -78,6 +78,7 @@ def write(ctx: ApplyContext, task: t.Task, value: ValueWrite) -> ReportStatus:
 
 
 def read_directory(txn: ReadTxn, task: t.Task) -> list[DirectoryEntry]:
+    """Return the entries of a task's values, in the order of their first writes."""
     raw = txn.get(Table.KEYS, keys.value_directory(task.id)) if task.flags & t.HAS_EXTENDED_OPTIONS else None
     return [] if raw is None else [DirectoryEntry._make(fields) for fields in cbor.loads(raw)]
 
@@ -92,6 +93,7 @@ def read(txn: ReadTxn, task: t.Task, name: str | None = None) -> list[list[Any]]
 
 
 def size_bytes(txn: ReadTxn, task: t.Task) -> int:
+    """Return the total size of a task's values and their names."""
     return sum([len(entry.name) + entry.size_bytes for entry in read_directory(txn, task)])
 
 

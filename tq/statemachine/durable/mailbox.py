@@ -55,11 +55,13 @@ class Message(NamedTuple):
 
 
 def read_summary(txn: ReadTxn, id: bytes) -> Summary:
+    """Return the totals of a task's mailbox: the last signal number, and the count and size of the unread signals."""
     raw = txn.get(Table.KEYS, keys.mailbox(id))
     return Summary() if raw is None else Summary(*cbor.loads(raw))
 
 
 def exists_any(txn: ReadTxn) -> bool:
+    """Return whether any task has a mailbox."""
     return txn.first(Table.KEYS, keys.mailbox(b""), keys.signals(b"")) is not None
 
 
@@ -82,6 +84,7 @@ def peek(txn: ReadTxn, id: bytes, name: str, after: int = 0) -> Message | None:
 
 
 def remove(txn: Txn, id: bytes, name: str, number: int) -> None:
+    """Remove a signal if the mailbox holds it."""
     key = keys.signal(id, name, number)
     raw = txn.get(Table.KEYS, key)
     if raw is None:

@@ -52,6 +52,7 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     pause_record.write(ctx, task, pause)
+    # From now on, only workers that support durable tasks may claim this task.
     step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
@@ -74,6 +75,7 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
 def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
     """Make a task pending. A paused one will probably diverge again, so it goes to the end of the queue."""
     if pause_record.is_paused(task):
+        # ``Event.DEPENDENCY`` is the state transition for a task whose wait has ended.
         to_pending(ctx, task, Event.DEPENDENCY)
     else:
         resume(ctx, task)
@@ -95,6 +97,7 @@ def resolve(ctx: ApplyContext, command: Resolve) -> object:
 
 
 def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
+    """Resolve one task that the operator saw paused at ``position``, and return ``[state, error or None]``."""
     task = load(ctx, id)
     if task is None:
         return [None, to_wire(task_not_found(ctx.txn, id))]
@@ -117,7 +120,10 @@ def _validate(
 ) -> TqError | None:
     """Return why a resolution does not fit the task's current divergence, or None.
 
-    ``position`` and ``recorded`` are the position and the name of the unmatched record that the operator saw.
+    Args:
+        position: The position of the unmatched step record that the operator saw.
+        recorded: The name of that record.
+        call: The call that the action applies to, if it needs one. It must be in ``divergence.held``.
     """
     prefix = f"cannot resolve task {task.id.hex()}"
     if (divergence.position, divergence.recorded) != (position, recorded):

@@ -36,10 +36,12 @@ class Pause(NamedTuple):
 
     @property
     def divergence(self) -> Divergence:
+        """Where the code stopped matching the step history, decoded from the worker's report (``body``)."""
         return Divergence(*self.body)
 
 
 def is_paused(task: Task) -> bool:
+    """Return whether a task is paused because its code has diverged from its step history."""
     return task.reason == Reason.DIVERGED
 
 
@@ -49,6 +51,7 @@ def read(txn: ReadTxn, id: bytes) -> Pause | None:
 
 
 def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
+    """Store why a task is paused. Unless it already had such a record, increase its queue's count of paused tasks."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
     ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))

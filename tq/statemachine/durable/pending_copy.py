@@ -38,6 +38,7 @@ class PendingCopy(NamedTuple):
     numbers: Sequence[int]
 
     def pack(self) -> bytes:
+        """Encode the progress for the store: a fixed header, and then the numbers of the records as 16-bit integers."""
         head = _HEAD.pack(self.source, self.copied_count, self.due_ms)
         return head + struct.pack(f">{len(self.numbers)}H", *self.numbers)
 

@@ -42,7 +42,8 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
-    # The task has finished, or is not a promise.
+    # Only an open promise has the reason `UNANSWERED`. Any other task has finished or is not a promise. The request
+    # then succeeds only if it repeats the outcome that a promise already has.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     # No worker runs a promise, so the task's `worker` field records who supplied the outcome. A completed promise keeps

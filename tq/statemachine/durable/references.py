@@ -98,6 +98,7 @@ def _add_all(ctx: ApplyContext, task_id: bytes, ids: list[bytes]) -> None:
     for id in ids:
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
+        # This counts toward the limit on how much work one log entry does.
         ctx.read_bytes += _ROW_COST_BYTES
         _put_reference(ctx, task_id, id)
         retain(ctx.txn, task_id, id)
@@ -174,6 +175,7 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN
         ctx.txn.put(Table.TASKS, id, item.pack())
+    # The item is a promise that has no value yet.
     if item.reason == Reason.UNANSWERED:
         ctx.read_bytes += item.spec_bytes
         if parse(ctx.txn.get(Table.SPECS, id) or b"").kept_for == task_id:
@@ -187,6 +189,7 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
     The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
+    # Older log formats do not track which promises a task owns.
     if ctx.state_format < REFERENCES_FORMAT:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
@@ -195,6 +198,7 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
 
 
 def queue_cancellations(ctx: ApplyContext, task: Task, open_ids: list[bytes]) -> None:
+    """Queue the cancellation of open promises that the task owns."""
     for start in range(0, len(open_ids), limits.AWAITED_MAX):
         chunk = b"".join(open_ids[start : start + limits.AWAITED_MAX])
         # The work item is `[action, concatenated IDs, unused, the task's creation time, grace period]`.
@@ -242,6 +246,7 @@ def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
 
 
 def remove(txn: Txn, task_id: bytes, id: bytes) -> None:
+    """Delete the rows of one reference."""
     for key in (keys.reference(task_id, id), keys.dependent(id, task_id), keys.owned_promise(task_id, id)):
         txn.delete(Table.KEYS, key)
 
@@ -252,6 +257,7 @@ def set_timer(ctx: ApplyContext, task_id: bytes) -> None:
 
 
 def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether ``id`` is a promise that has no outcome yet. Only such a task has the reason ``UNANSWERED``."""
     raw = txn.get(Table.TASKS, id)
     return raw is not None and t.reason_of(raw) == Reason.UNANSWERED
 

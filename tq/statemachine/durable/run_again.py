@@ -51,6 +51,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
     task = load(ctx, command.task)
     if task is None:
         return task_not_found(ctx.txn, command.task)
+    # One log entry may read only a limited amount of data, and its earlier commands have used that up.
     if ctx.read_bytes >= limits.ENTRY_READ_BYTES_MAX:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
     spec = read_spec(ctx, task.id)
@@ -62,6 +63,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
         return successor
     if command.rows:
         step_copy.copy_records(ctx, task, successor, command.rows)
+        # The successor becomes responsible for compensating the steps that it reuses.
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
     # This ends the delay of ``_HOLD_BACK_MS``.
@@ -110,6 +112,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
         debounce=None,
         kept_for=None,
         headers=tuple(sorted(headers.items())),
+        # `ON_DONE` waits for each of them to finish, whatever its outcome.
         depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]),
         inputs=task_inputs,
     )

@@ -69,7 +69,8 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
         task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
     if isinstance(task, TqError):
         return task
-    # An unused spec stays with the signal for ``forward_unread``. The number is 0 until the mailbox assigns one.
+    # If the encoded task was not submitted, it is stored with the signal. It then starts a new task if the receiver
+    # completes without reading the signal. The signal's number is 0 until the mailbox assigns one.
     message = Message(
         command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start_spec
     )
@@ -122,6 +123,7 @@ def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int, *, may_start:
 
 
 def no_holder_error(key: str) -> NotFound:
+    """Return the error for a signal that is addressed to a unique (deduplication) key which no unfinished task has."""
     return NotFound(
         f"cannot send the signal: no unfinished task has the unique key {key!r}. Submit the task first, or start it "
         "together with the signal",

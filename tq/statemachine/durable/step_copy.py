@@ -54,10 +54,12 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
     copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
+    # Log formats before SLICED_STEP_COPY_FORMAT have no timer for continuing a copy, so they copy everything now.
     _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= SLICED_STEP_COPY_FORMAT else _UNLIMITED)
 
 
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
+    """Continue copying step records into the task that reruns a finished one, up to SLICE_BYTES at a time."""
     copy = _pop_pending_copy(ctx, successor)
     if copy is None:
         raise AssertionError(f"task {successor.hex()} has a copy timer, but no pending copy")
@@ -65,7 +67,10 @@ def on_timer(ctx: ApplyContext, successor: bytes) -> None:
 
 
 def release(ctx: ApplyContext, task: t.Task) -> None:
-    """End all copies to and from a task whose step records are about to be deleted."""
+    """End all copies to and from a task whose step records are about to be deleted.
+
+    An unfinished copy into this task is dropped. Each copy from this task is completed now.
+    """
     if ctx.state_format < SLICED_STEP_COPY_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
@@ -97,6 +102,8 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
         references.add(ctx, successor, record := value[step_log.TIME_BYTES :])
         if ctx.state_format >= SMALL_SLICES_FORMAT:
             cost_bytes += record_ids.estimate_count(record) * step_log.RECORD_COST_BYTES
+        # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
+        # limits, adds a fixed amount per record.
         size_bytes += len(value) - step_log.TIME_BYTES
         cost_bytes += len(value) - step_log.TIME_BYTES + step_log.RECORD_COST_BYTES
         number += 1

@@ -83,6 +83,7 @@ class Header(NamedTuple):
 
     @property
     def has_successor(self) -> bool:
+        """Whether a rerun of the task has taken over its compensations. If not, ``successor`` is all zeros."""
         return any(self.successor)
 
     @property
@@ -113,7 +114,7 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
     try:
         for item in items:
             if item[STEP_ITEM_UNDO] is not None:
-                # Validate the spec as it would be submitted.
+                # Build the spec as it would be submitted. A placeholder stands for the ID of the previous compensation.
                 parse(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID))
     except TqError as error:
         return error
@@ -151,7 +152,8 @@ def _append_step(
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
         ctx.undo_cache.pop(id, None)
-    # Older workers cannot replay some kinds of records, so the first such record restricts the task to newer workers.
+    # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
+    # restricts the task to newer workers. Log entries in older formats never set it.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
     write_header(
         txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable, held_until_ms=header.held_until_ms)
@@ -159,11 +161,13 @@ def _append_step(
     # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
         pause_record.clear(ctx, task)
+    # If the record says that the task received a signal, remove that signal from the task's unread ones (its mailbox).
     received_signal = signal_record.find_receipt(record) if is_durable else None
     if received_signal is not None:
         mailbox.remove(txn, id, *received_signal)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
+    # Save the task only if it has changed: its counts were reset, or this is its first record.
     if has_progressed or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
@@ -225,14 +229,17 @@ def row_bound(txn: ReadTxn, task: t.Task) -> int:
 
 
 def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
+    """Return how many compensations these tasks have registered."""
     return sum([read_header(txn, task).undo_count for task in tasks])
 
 
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
+    """Return the summary of a task's step log, which is empty if the task has no records."""
     return read_header_of(txn, task.id) if task.flags & t.HAS_CHECKPOINT_OR_STEPS else _EMPTY_HEADER
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
+    """Return the summary of the step log of task ``id``, which is empty if the task has no records."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     if raw is None:
         return _EMPTY_HEADER
@@ -291,6 +298,7 @@ def read_page(
         read_bytes += len(value)
         if (read_bytes > budget_bytes and len(records) >= rows_min) or len(records) == limits.STEP_LOG_ROWS_MAX:
             break
+        # A stored value is the log time at which the record was appended, followed by the record.
         records.append([keys.unpack_u64(value[:TIME_BYTES]), value[TIME_BYTES:]])
         number += 1
     return records, keys.U32.pack(number), read_bytes

@@ -41,6 +41,7 @@ class Suspension(NamedTuple):
 
     @property
     def ids(self) -> list[bytes]:
+        """The IDs of the awaited tasks and groups."""
         return [id for id, _is_child in self.items]
 
     @property

@@ -64,6 +64,7 @@ def remove(ctx: ApplyContext, command: HooksRemove) -> int:
 
 
 def on_session_open(ctx: ApplyContext, session: Session) -> None:
+    """Delete the undeclared hooks that a new session shows to be obsolete."""
     _delete_obsolete(ctx, session.types, [session])
 
 

@@ -131,6 +131,7 @@ class HookIndex:
             self._find_orphaned(type_)
 
     def flush(self, txn: Txn) -> None:
+        """Store the routes of the changed types."""
         for type_ in sorted(self.unsaved):
             if type_ in self.by_type:
                 txn.put(Table.KEYS, keys.hooks_of(type_), _encode_row(type_, self.by_type[type_]))

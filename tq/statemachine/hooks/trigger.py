@@ -71,6 +71,7 @@ def awaits_hook(ctx: ApplyContext, id: bytes) -> bool:
 
 
 def list_submitted(txn: ReadTxn, task: Task) -> list[bytes]:
+    """Return the IDs of the task's hooks."""
     consumers = inputs.list_consumers(txn, task.id, inputs.SCANNED_MAX)
     ids = [consumer for consumer in consumers if txn.get(Table.KEYS, keys.watched_by(consumer)) == task.id]
     # A completed hook no longer retains the task, but its ID starts with the time at which the task finished.

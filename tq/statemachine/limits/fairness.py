@@ -115,7 +115,9 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
 def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
     """Switch one priority of a queue to round-robin order, and return the number of its first round as 8 bytes.
 
-    The first round is the log index of the oldest queued task. New tasks without a fair key go after all queued tasks.
+    Tasks that are already queued are sorted by the log index at which they were queued. From now on, that part of the
+    sort key is read as a round number. The first round is therefore the log index of the oldest queued task, which lets
+    new tasks with a fair key take turns with the queued tasks. New tasks without a fair key go after all queued tasks.
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []

@@ -52,6 +52,7 @@ class KeyLimit:
     stored_row: bytes = b""
 
     def pack(self) -> bytes:
+        """Encode the limit as it is stored: its counters and times, followed by the text of its rate."""
         numbers = (
             self.concurrency,
             self.running,
@@ -65,6 +66,7 @@ class KeyLimit:
 
     @property
     def is_rate(self) -> bool:
+        """Whether this is a rate limit rather than a concurrency limit."""
         # In a limit's ID, the byte after the 4-byte queue number gives its kind.
         return self.id[4] == _RATE_BYTE
 

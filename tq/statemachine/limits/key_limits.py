@@ -92,7 +92,9 @@ def limit_id(kind: bytes, queue: int, key: str) -> bytes:
 def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
     """Return the IDs of the limits for a new task's order key, concurrency key and rate key.
 
-    The task's place among those with the same order key stays ``NO_POSITION`` until it first becomes pending.
+    ``spec.concurrency_key`` and ``spec.rate_key`` are ``(key, limit value)`` pairs, and only the key determines the ID.
+    The result also has a field for the task's place among the tasks with the same order key. That field stays
+    ``NO_POSITION`` until the task first becomes pending.
     """
     return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
@@ -152,6 +154,7 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
 
 
 def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> None:
+    """Make a task unclaimable, given the two parts of its key in the READY table (see ``ready_key_parts``)."""
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     if not was_present:
         raise AssertionError(f"the ready index has no row {(lane_key + position).hex()}")
@@ -231,7 +234,10 @@ def has_order_turn(txn: ReadTxn, task: Task) -> bool:
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task that is no longer pending from READY and from its subqueue."""
+    """Remove a task that is no longer pending from READY and from its subqueue.
+
+    ``is_granted`` means that the task is starting, so it uses up capacity of its limits.
+    """
     status, task.limit_status = task.limit_status, 0
     if status == ORDER_BLOCKED:  # The task was still waiting for its order key, so it is in neither place.
         return
@@ -280,6 +286,7 @@ def leave_subqueue(
     # `slots` is the ID of the concurrency limit, which lists the running tasks that hold its slots.
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
+    # The next task of the same priority becomes the head. It is claimable unless one of its limits blocks it.
     same_priority = subqueue + position[keys.POSITION_PRIORITY]
     next_row = txn.first(Table.KEYS, same_priority, keys.prefix_end(same_priority) or b"")
     if next_row is not None:
@@ -299,6 +306,7 @@ def add_to_lease(ctx: ApplyContext, task: Task, spec: Spec) -> None:
 
 
 def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
+    """Release a task's concurrency slot at the end of its lease."""
     if limit_ids.slots != NO_LIMIT:
         ctx.txn.delete(Table.KEYS, keys.limit_holder(limit_ids.slots, id))
         _consume(ctx, _load_limit(ctx, limit_ids.slots), -1)
@@ -357,7 +365,11 @@ def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
 
 
 def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> bool:
-    """Return whether a task that a claim has selected may start. If one of its limits has closed, block the task."""
+    """Return whether the limits of a task that a claim has selected allow it to start now.
+
+    A limit can be reached while the task is still listed as claimable. In that case, the task is removed from the READY
+    table, where its key is ``lane_key + position``, and waits for that limit.
+    """
     if all(_is_open_for(ctx, limit, lane_key, position) for limit in _load_limits(ctx, limit_ids)):
         return True
     _reevaluate_head(ctx, id, lane_key, position, was_in_ready=True)
@@ -458,6 +470,7 @@ def _put_head(ctx: ApplyContext, id: bytes, task_limits: list[Limit], lane_key: 
     a blocked head list it as blocked elsewhere, which keeps them from being deleted as unused.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
+    # A marker byte after the ID shows that the task is claimable.
     value = id + _IN_READY if blocker is None else id
     for limit in task_limits:
         if blocker is None or blocker is limit:
@@ -593,6 +606,7 @@ def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate
 
 
 def _adjust_to_new_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
+    """Cap a rate limit's timestamp, which a slow old rate can have moved far into the future."""
     if limit.is_rate and (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.adopt(limit.moment_ns, ctx.time_ms)
 
@@ -738,6 +752,7 @@ def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
 
 
 def _set_status(ctx: ApplyContext, id: bytes, status: int, raw: bytes | None = None) -> None:
+    """Record in a pending task's header whether it is READY or what blocks it. ``raw`` is that header, if known."""
     if raw is None:
         raw = _read_header(ctx, id)
     if t.state_value_of(raw) != status:

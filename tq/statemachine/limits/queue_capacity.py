@@ -20,12 +20,15 @@ RATE_ROW: Final = struct.Struct(">QQ")
 
 
 class QueueLimits:
+    """Computes each queue's remaining capacity from its settings, running count and rate limiter."""
+
     def __init__(self, txn: ReadTxn, queue_settings: QueueSettingsIndex, counts: TaskCounts) -> None:
         self._txn = txn
         self._queue_settings = queue_settings
         self._counts = counts
 
     def capacity(self, queue: int, now_ms: int) -> int:
+        """Return how many of the queue's tasks may start now."""
         if queue in self._queue_settings.paused:
             return 0
         settings = self._queue_settings.limited.get(queue)

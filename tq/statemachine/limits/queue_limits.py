@@ -42,6 +42,7 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
+    """Count the tasks that were just leased to a worker against the rate limits of their queues."""
     by_queue: dict[int, int] = {}
     for key, _ in ready_rows:
         queue = keys.unpack_queue(key)
@@ -51,6 +52,7 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
 
 
 def refund_rate(ctx: ApplyContext, queue: int) -> None:
+    """Stop counting a task's start toward its queue's rate limit, because the worker gave the task back."""
     _consume_rate(ctx, queue, -1)
 
 
@@ -96,12 +98,14 @@ def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Handle the timer that fires when a queue's rate limit allows a task to start again.
 
-    This only marks the queue as changed. ``wake_claims`` offers its tasks at the end of the log entry.
+    ``id`` starts with the queue's number. This only marks the queue as changed. ``wake_claims`` offers its tasks at the
+    end of the log entry.
     """
     queue = keys.unpack_queue(id)
     ctx.changed_limit_queues.add(queue)
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
+    # Keep the limiter's state, and store 0 as the timer's time to show that no timer is set.
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, 0))
 
 

@@ -57,6 +57,7 @@ def attach(task: Task) -> NamedLimits:
 
 
 def count_key_limits(task: Task) -> int:
+    """Count a task's ``concurrency_key`` and ``rate_key``."""
     return 0 if task.limits is None else (task.limits.slots != NO_LIMIT) + (task.limits.rate != NO_LIMIT)
 
 

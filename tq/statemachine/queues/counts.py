@@ -42,6 +42,7 @@ class TaskCounts:
         return self.value(key) - self._previous.get(key, self.value(key))
 
     def queues_changed_in_entry(self) -> set[int]:
+        """Return the numbers of the queues whose counters have changed in the current entry."""
         return keys.unpack_count_queues(self._previous)
 
     def take_changed_queues(self) -> set[int]:
@@ -54,6 +55,7 @@ class TaskCounts:
         return queues
 
     def flush(self, txn: Txn) -> None:
+        """Save the counters that the current log entry has changed, and update the totals by state."""
         if not self._previous:
             return
         values = self._values

@@ -99,6 +99,7 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
         number = keys.unpack_name_number(key)
         if number in names.marked:
             continue
+        # ``delete_queue`` deletes the round-robin rows, and returns whether all of them are gone.
         if names is ctx.types or (
             not ctx.queue_settings.has_settings(number) and fairness.delete_queue(ctx, number, limit)
         ):

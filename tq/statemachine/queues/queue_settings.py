@@ -78,7 +78,11 @@ class QueueSettings:
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
     def to_view(self) -> QueueSettingsView:
-        """Return the settings as a dictionary for a client, with the same names that clients use to change them."""
+        """Return the settings as a dictionary for a client, with the same names that clients use to change them.
+
+        ``FORMAT_3_SETTINGS`` were added in a later version of the log format. They are omitted unless they are set, so
+        that the responses to older log entries stay the same.
+        """
         pause, retry = self.pause, self.retry
         newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
         view = {
@@ -120,6 +124,7 @@ def apply_changes(
     values = {}
     for name, value in changes:
         is_too_new = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
+        # Version 2 already reserved the names "rate" and "concurrency", so it rejects them with a different message.
         if is_too_new and name in RESERVED_IN_FORMAT_2:
             raise Unsupported(
                 f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
@@ -222,6 +227,7 @@ def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
 
 
 def read(txn: ReadTxn, number: int) -> QueueSettings:
+    """Read the stored settings of the queue with this internal number, or return the defaults if none were set."""
     raw = txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number))
     return DEFAULT if raw is None else _decode(raw)
 
@@ -251,6 +257,7 @@ class QueueSettingsIndex:
             self._index(number, settings)
 
     def get(self, number: int) -> QueueSettings:
+        """Return the settings of the queue with this internal number, or the defaults if none were set."""
         return self._all.get(number, DEFAULT)
 
     def has_settings(self, number: int) -> bool:

@@ -51,6 +51,8 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
     if command.queue not in ctx.queues.numbers and not ctx.queues.has_capacity(1):
         return name_limit_error("queue", command.queue)
     number = ctx.queues.intern(ctx.txn, command.queue)
+    # `limited` holds the queues that have a concurrency or rate limit. If this queue has or had one, note that its
+    # limits must be evaluated again.
     was_limited = number in ctx.queue_settings.limited
     ctx.queue_settings.put(ctx.txn, number, after)
     if was_limited or number in ctx.queue_settings.limited:

@@ -54,6 +54,7 @@ _TASK_TIMERS: Final = frozenset(
 
 
 def repair(txn: Txn) -> Losses:
+    """Repair the state, and return what is lost."""
     _restore_names(txn)
     headless = _find_headless(txn)
     _delete_dangling_rows(txn, headless)

@@ -71,6 +71,7 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
 
 
 def on_session_end(ctx: ApplyContext, session: bytes) -> None:
+    """Withdraw an ended session's declarations. A schedule may switch to another definition, but is not deleted."""
     declarations = _read_declarations(ctx.txn, session)
     if declarations:
         ctx.txn.delete(Table.KEYS, keys.declared_by(session))
@@ -94,6 +95,7 @@ def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
 def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
     """Record that one worker session no longer declares these ``[schedule ID, definition digest]`` pairs."""
     for id, digest in declarations:
+        # Subtract one session. The definition's row already exists, so no initial row is needed.
         is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
         if not is_still_declared:
             _activate_newest(ctx, id)

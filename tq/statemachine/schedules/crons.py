@@ -122,6 +122,7 @@ class Schedule:
 
     @property
     def id(self) -> bytes:
+        """The ID under which the schedule is stored, which is derived from its name."""
         return keys.cron_id(self.name)
 
     @property
@@ -227,7 +228,8 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
 def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
     """Create a schedule or replace its definition (``plan``). Repeating the current definition changes nothing.
 
-    ``by`` names the user or worker that makes the change.
+    ``by`` names the user or worker that makes the change. ``is_manual`` is true if a user sets the schedule, and false
+    if a worker declares it from its app's code.
     """
     existing = find(ctx.txn, name)
     if existing is None:
@@ -239,6 +241,7 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
                 "Remove unused schedules with `tq cron remove`"
             )
         now_ms = ctx.time_ms
+        # The next run time is not known yet. The leader will search for it, starting from ``next_ms``.
         schedule = Schedule(
             name,
             plan,
@@ -286,7 +289,7 @@ def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
 
 
 def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
-    """Delete a schedule and its timer."""
+    """Delete a schedule and its timer. The result is True or an error. Repeating the operation ID changes nothing."""
 
     def apply_change() -> TqError | None:
         schedule = find(ctx.txn, command.name)

@@ -13,9 +13,11 @@ def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[b
     """
     order: list[bytes] = []
     cycles: dict[bytes, list[bytes]] = {}
+    # The order in which the search first visited each node.
     preorder: dict[bytes, int] = {}
     stack: list[bytes] = []  # Visited nodes whose component is still open.
     roots: list[bytes] = []  # The root of each open component.
+    # The nodes whose strongly connected component is complete.
     done: set[bytes] = set()
     for first in parents:
         if first in done:
@@ -47,6 +49,7 @@ def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[b
                     names = list(path)
                     cycle = names[names.index(parent) :]
                     cycles |= {name: cycle for name in cycle if name not in cycles}
+            # The parent has not been visited yet, so descend into it.
             elif parent in parents and parent not in done:
                 path[parent] = iter(parents[parent])
     return order, cycles

@@ -35,7 +35,11 @@ _REPLACED_COUNT: Final = slice(16, None)
 
 
 def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
-    """Return the time at which a new debounced task may start, which its maximum wait can bring forward."""
+    """Return the time at which a new debounced task may start.
+
+    That is normally one debounce delay from now. If a maximum wait is set, it is no later than that long after the
+    first submission with this debounce key.
+    """
     assert spec.debounce is not None
     _key, wait_ms, at_most_ms = spec.debounce
     due = now_ms + wait_ms
@@ -118,4 +122,5 @@ def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
 
 def _debounce_key(spec: Spec) -> bytes:
     assert spec.debounce is not None
+    # `spec.debounce` is (key, delay, maximum wait).
     return keys.debounced(spec.queue, spec.type, spec.debounce[0])

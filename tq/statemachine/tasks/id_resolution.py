@@ -21,6 +21,7 @@ def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
         return spec
     return spec._replace(
         depends_on=tuple(sorted({(targets.get(parent, parent), condition) for parent, condition in spec.depends_on})),
+        # Inputs are the parents whose results the task receives as arguments.
         inputs=tuple([(targets.get(parent, parent), parameter) for parent, parameter in spec.inputs]),
     )
 

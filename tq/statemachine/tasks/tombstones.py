@@ -62,6 +62,7 @@ class Tombstone(NamedTuple):
 
 
 def find(txn: ReadTxn, id: bytes) -> Tombstone | None:
+    """Return the tombstone of a purged task or group, or None."""
     row = txn.first(Table.TOMBSTONES, id, keys.TOMBSTONES_END)
     if row is None:
         return None  # Blocks follow all rows, so there are no blocks either.
@@ -76,6 +77,7 @@ def find(txn: ReadTxn, id: bytes) -> Tombstone | None:
 
 
 def contains_any(txn: ReadTxn, ids: Sequence[bytes]) -> bool:
+    """Return whether any of these IDs has a tombstone."""
     first = txn.first(Table.TOMBSTONES, min(ids), keys.TOMBSTONES_END) if ids else None
     if first is None:
         return False

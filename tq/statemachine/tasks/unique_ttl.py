@@ -18,11 +18,13 @@ _UNTIL_MS: Final = slice(16, None)
 
 
 def find_holder(txn: ReadTxn, key: str, now_ms: int) -> bytes | None:
+    """Return the ID of the task that holds a unique key, or None."""
     row = txn.get(Table.KEYS, keys.unique_ttl(_key_id(key)))
     return None if row is None or keys.unpack_u64(row[_UNTIL_MS]) <= now_ms else row[_HOLDER_ID]
 
 
 def hold(ctx: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
+    """Reserve a unique key for the task with ID ``task`` for the next ``for_ms`` milliseconds."""
     until_ms = ctx.time_ms + for_ms
     ctx.txn.put(Table.KEYS, keys.unique_ttl(_key_id(key)), task + keys.pack_u64(until_ms))
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.UNIQUE, until_ms, _key_id(key)), b"")

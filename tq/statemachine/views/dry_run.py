@@ -72,7 +72,10 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
 
 
 def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
-    """Return the matching tasks among ``(ID, header)`` pairs, and how many were checked before the page ended."""
+    """Return the matching tasks among ``(ID, header)`` pairs, and how many were checked before the page ended.
+
+    Some filters also read a task's spec or history, so the page ends once ``matcher`` has read ``PAGE_BYTES``.
+    """
     stop_bytes = matcher.spec_bytes + matcher.history_bytes + PAGE_BYTES
     tasks = []
     for checked, (id, raw) in enumerate(headers, 1):

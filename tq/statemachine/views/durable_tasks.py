@@ -59,6 +59,7 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
     counts = dict.fromkeys(DURABLE_STATUSES, 0)
     views: list[TaskView] = []
     cursor, read_bytes = None, 0
+    # Paused tasks have their own index, so listing only them needs no scan of all tasks.
     is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
     scan_before = None if query.with_counts else query.before  # Counting also covers the tasks of earlier pages.
     while True:

@@ -106,7 +106,8 @@ class FailureGroup:
     def add(self, failure: Failure) -> None:
         """Add a failure to the group's counts. The most recent failure becomes the group's example.
 
-        ``compensated`` counts the dead tasks that were undone by their own compensations or by those of a parent.
+        ``steps`` counts the failures in each period of ``STEP_MS``. ``compensated`` counts the dead tasks whose
+        work was undone, by their own compensations or by those of a parent.
         """
         if failure.is_dead:
             self.dead += 1
@@ -193,6 +194,7 @@ class FailureSearch:
                     self.is_complete = False
                     break
                 failure = self.cache.get(key)
+                # A cached None means that the task has no failure to report.
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                     if failure is not None and failure.unique_hash:

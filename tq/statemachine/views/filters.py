@@ -129,6 +129,7 @@ class Filter:
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
+            # The oldest format has room for only one ``state``. Later formats added the list ``states``.
             _parse_state_numbers([state] if state is not None else states),
             _check_string("queue", queue),
             _check_string("type", type_),
@@ -292,6 +293,8 @@ class Matcher:
             return False
         if self._is_key_held is not None and self._has_other_key_holder(id, raw) != self._is_key_held:
             return False
+        # Filters on the worker, error, tags or payload must read more of the task. ``_may_match`` first rules out tasks
+        # cheaply.
         return not self._needs_more_than_header or (
             self._may_match(raw) and self._matches_history_and_spec(t.unpack(id, raw))
         )
@@ -344,6 +347,8 @@ class Matcher:
         The header identifies the worker of a running or completed task. For any other task, the latest attempt in the
         history is used. History rows for rejected stale reports are not attempts.
         """
+        # ``task.session`` is set if the header identifies a worker. The filter gives either a session ID or a worker
+        # name.
         if task.session:
             return task.session == self._session if self._session is not None else task.worker == self._worker
         if self._worker is None:
@@ -368,6 +373,7 @@ class Matcher:
         kind, _message, traceback = error
         if self._location is not None and error_location(traceback, self._state_format) != self._location:
             return False
+        # The filter may omit the class's module. ``_error_suffix`` is the filter's class name with a leading dot.
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
 
     def _read_history(self, task: t.Task) -> Iterator[list[Any]]:
@@ -380,7 +386,9 @@ class Matcher:
     def _matches_spec(self, task: t.Task) -> bool:
         """Return whether a task's tags and payload match the filter.
 
-        The spec is searched as raw bytes first, which rules out most tasks without parsing it.
+        Both are stored in the task's spec, which is the encoded task as it was submitted. The spec is searched as raw
+        bytes first, which rules out most tasks without parsing it. ``_payload_needles`` are the forms that the search
+        text can take in a payload.
         """
         raw = self._txn.get(Table.SPECS, task.id)
         if raw is None:

@@ -108,6 +108,7 @@ def view_bytes(view: TaskView) -> int:
         len(view.get("payload") or b"")
         + len(view.get("result") or b"")
         + sum([len(text.encode()) for error in errors if error for text in error])
+        # Each dependency counts as a fixed size, which stands for the cost of checking access to it.
         + EDGE_WEIGHT_BYTES * len(view.get("depends_on", ()))
     )
 

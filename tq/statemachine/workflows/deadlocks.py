@@ -65,7 +65,12 @@ class DeadlockDetector:
                     remaining.append(parent)
 
     def find_deadlock(self, *ids: bytes) -> stored_text.Message | None:
-        """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None."""
+        """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None.
+
+        The search follows everything that ``ids`` wait for, up to a fixed number of items. There is a deadlock if it
+        reaches one of ``self.waiters``, which are the task itself and the items that wait for it. There is also one if
+        it reaches a task that needs an order key that one of those waiters holds.
+        """
         seen: set[bytes] = set()
         remaining = list(reversed(ids))
         visits_max = VISITS_MAX + len(ids) - 1  # Each additional ID gets one more visit.
@@ -99,8 +104,9 @@ class DeadlockDetector:
     def _find_order_key_deadlock(self, ids: set[bytes]) -> stored_text.Message | None:
         """Describe a deadlock on an order key, or return None if none is found.
 
-        There is one if any of ``ids``, or a member of one of these groups, is queued behind a waiter that holds the
-        key. Only the last tasks queued for each key are checked.
+        Tasks with the same order key run one at a time. There is a deadlock if one of ``ids``, or a member of one of
+        these groups, is queued behind a key holder that would be waiting for it. Only the last tasks queued for each
+        key are checked.
         """
         for order_key_id, holder in self.order_key_holders.items():
             prefix = keys.limit_order(order_key_id)

@@ -77,6 +77,7 @@ class Group:
 
     @classmethod
     def unpack(cls, id: bytes, raw: bytes) -> Self:
+        """Decode a stored group. The last item (``member``) is its membership in an enclosing group, or None."""
         *fields, member = cbor.loads(raw)
         group = cls(id, *fields)
         group.state = State(group.state)
@@ -95,7 +96,11 @@ class Group:
 
     @property
     def unfinished_count(self) -> int:
-        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress."""
+        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress.
+
+        Retrying a large group takes several log entries. Such a retry counts as unfinished until it has processed every
+        member, so that the group cannot finish before then.
+        """
         return (
             sum([self.counts[state] for state in UNFINISHED_STATES])
             + self.counts[STEP_UNFINISHED]

@@ -117,6 +117,7 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     # they would give its steps the same IDs as in its earlier runs. Every such task has the flag
     # `HAS_EXTENDED_OPTIONS`, so checking the flag first saves the lookup for most tasks.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
+    # `is_durable` means that the step history has records that only newer workers can replay.
     if header.is_durable or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE
     elif header.record_count:
@@ -128,6 +129,7 @@ def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
     """Store which parents' results a task receives, and register the task as a consumer so that they are retained."""
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
     txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _parameter in inputs])
+    # These parents are needed again, so delete the times at which they had stopped being needed.
     txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _parameter in inputs]))
 
 
@@ -158,6 +160,7 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
+    """Return up to ``max_count`` tasks that may still need this parent's result."""
     # The row at the bare prefix is not a consumer, so the scan starts after it.
     start = keys.freed(parent)
     return [
@@ -167,6 +170,7 @@ def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
 
 
 def has_consumer(txn: ReadTxn, task: Task) -> bool:
+    """Return whether another task may still need this task's result."""
     return bool(task.flags & t.HAS_CHILDREN) and find_consumer(txn, task.id) is not None
 
 
@@ -233,6 +237,7 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
 
 
 def purge_error(blocker: bytes | None) -> InvalidState | None:
+    """Return the error for a purge that the task ``blocker`` prevents, or None if there is no such task."""
     if blocker is None:
         return None
     return stored_text.RESULT_NEEDED(id=blocker.hex()).to_error(InvalidState, task=blocker.hex())
