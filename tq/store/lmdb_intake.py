@@ -47,6 +47,7 @@ class LmdbIntake:
         return True
 
     def write(self, data: bytes) -> None:
+        """Append the next bytes of the snapshot. The file is synced periodically, so that the final sync is short."""
         if self._file is None:
             self._file = self._create()
         self._file.append(data)
@@ -78,7 +79,8 @@ class LmdbIntake:
         """Sync the fully received snapshot, and check that it holds the state at ``applied_index``."""
         file = self._file if self._file is not None else self._create()
         real_path = self._disk.real_path(self._path)
-        # The file may lack unused pages at its end.
+        # The file may lack unused pages at its end. Add them, because LMDB crashes if it reads past the end of the
+        # file.
         lmdb_file.extend_file(file, real_path)
         file.sync()
         file.close()

@@ -99,6 +99,7 @@ class LmdbTxn:
             self._fail(error, table, b"")
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
+        """Return the first (key, value) with ``start <= key < stop``, or None."""
         cursor = self._cursors[table]
         try:
             if self._seek(table, start):
@@ -111,7 +112,10 @@ class LmdbTxn:
             self._fail(error, table, start)
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Scan forward. A key below ``start`` proves corruption, and fails the store so that no loop runs forever."""
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop`` may be None.
+
+        A key below ``start`` proves corruption, and fails the store so that no loop runs forever.
+        """
         cursor = self._cursors[table]
         rows: list[Pair] = []
         try:
@@ -134,7 +138,10 @@ class LmdbTxn:
             self._fail(error, table, start)
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Scan backward. A key at or above ``stop`` proves corruption, and fails the store."""
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop`` may be None.
+
+        A key at or above ``stop`` proves corruption, and fails the store.
+        """
         cursor = self._cursors[table]
         rows: list[Pair] = []
         try:
@@ -174,6 +181,7 @@ class LmdbTxn:
         self._fail_store(error)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """Write a row, and add its size to the estimate of how much the next commit must write."""
         put = self._puts[table]
         try:
             if not self.has_checksums:
@@ -187,6 +195,7 @@ class LmdbTxn:
         self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
 
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
+        """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
         rows = dict(pairs)
         try:
             if not self.has_checksums:
@@ -221,6 +230,7 @@ class LmdbTxn:
             raise build_order_error(table)
 
     def delete(self, table: Table, key: bytes) -> bool:
+        """Delete a row, and return whether it existed."""
         cursor = self._cursors[table]
         try:
             if not cursor.set_key(key):
@@ -234,6 +244,7 @@ class LmdbTxn:
         return True
 
     def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
+        """Delete the rows with these keys, and return how many existed."""
         cursor = self._cursors[table]
         current_key, set_key, delete = cursor.key, cursor.set_key, cursor.delete
         deleted = 0

@@ -140,6 +140,7 @@ class _MemoryReads:
         return rows
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
+        """Return the first (key, value) with ``start <= key < stop``, or None."""
         rows = self._tables[table]
         order = rows.sorted_keys()
         position = order.bisect_left(start)
@@ -149,6 +150,7 @@ class _MemoryReads:
         return (key, rows.data[key]) if key < stop else None
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop`` may be None."""
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()
@@ -157,6 +159,7 @@ class _MemoryReads:
         return [(key, data[key]) for key in order.islice(begin, end)] if begin < end else []
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop`` may be None."""
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()

@@ -282,6 +282,7 @@ class Store(Protocol):
 
 
 def pack_index(index: int) -> bytes:
+    """Encode a log index as the eight bytes in which it is stored."""
     return index.to_bytes(8, "big")
 
 
