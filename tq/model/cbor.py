@@ -141,7 +141,10 @@ _entry_readers: list[Reader] = []
 
 
 def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
-    """Decode exactly one CBOR value with a decoder from the pool ``readers``. Raise ValueError for invalid input."""
+    """Decode exactly one CBOR value with a decoder from the pool ``readers``. Raise ValueError for invalid input.
+
+    Creating a decoder costs as much as decoding a small message. A decoder that fails is not returned to the pool.
+    """
     try:
         reader = readers.pop()
     except IndexError:

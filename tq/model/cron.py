@@ -120,6 +120,8 @@ class Timetable:
             next_ms: int | None = moment_ms + self._every_ms - (moment_ms - first_ms) % self._every_ms
         else:
             after_s = moment_ms // SECOND_MS
+            # Across a daylight saving change, "every 15 minutes" follows elapsed time, and "at 03:00" follows the local
+            # clock.
             next_s = (
                 self._next_by_elapsed_time(after_s) if self._is_evenly_spaced else self._next_by_wall_clock(after_s)
             )
@@ -151,7 +153,10 @@ class Timetable:
             return None
 
     def _next_by_wall_clock(self, after_s: int) -> int | None:
-        """Return the Unix time of the next run after ``after_s``, for a schedule with fixed local times, or None."""
+        """Return the Unix time of the next run after ``after_s``, for a schedule with fixed local times, or None.
+
+        A local time that occurs twice because of daylight saving time runs only at its first occurrence.
+        """
         wall_s = self._next_match(after_s + self._utc_offset(after_s))
         while wall_s is not None:
             next_s = self._first_occurrence(wall_s)
@@ -252,6 +257,7 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
     match = _STEP.fullmatch(part)
     if match is None:
         return None
+    # The number of values that the field has, and the corresponding unit of `@every`, which may be empty.
     value_count, unit = _SIZES[name]
     first, last, step = (None if text is None else int(text) for text in match.groups())
     lowest = 1 if name in _ONE_BASED_FIELDS else 0
@@ -267,6 +273,7 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
 
 @lru_cache(maxsize=10_000)
 def get_timetable(expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> Timetable:
+    """Return the cached timetable of a schedule. Raises InvalidRequest."""
     return Timetable(expression, zone, start_ms, end_ms)
 
 
@@ -315,6 +322,7 @@ def _suggest_field(field: str, name: str) -> str:
 
 
 def _parse_interval_ms(expression: str, fields: list[str]) -> int:
+    """Parse the words of an expression such as ``@every 1h30m`` into milliseconds. Raises InvalidRequest."""
     text = "".join(fields[1:]).lower()
     # Each part is a number with a unit, such as "30m". Any text outside the parts makes the interval invalid.
     parts = _PART.findall(text)
@@ -340,6 +348,7 @@ def _zone_names() -> tuple[str, ...]:
 
 @cache
 def _load_zone(name: str) -> ZoneInfo:
+    """Load a time zone from the ``tzdata`` package, so that nodes do not depend on their system's zone files."""
     if name not in _zone_names():
         suggestion = _suggest_zone(name)
         hint = f". Did you mean {suggestion!r}?" if suggestion else ', such as "Europe/Berlin" or "UTC"'

@@ -21,7 +21,8 @@ _UUID7: Final = 7
 def reached_ms(cursor: bytes) -> int | None:
     """Return the Unix time in milliseconds that a task listing has reached, or None if its cursor does not show it.
 
-    A task ID reveals the submission time only if it is a UUIDv7, whose first six bytes are a timestamp.
+    The cursor's first byte is the sort order, and a finishing time or a task ID follows. An ID reveals the submission
+    time only if it is a UUIDv7, whose first six bytes are a timestamp.
     """
     order, position = cursor[:1], cursor[1:]
     if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):

@@ -39,6 +39,7 @@ class Rate(NamedTuple):
     @property
     def interval_ns(self) -> int:
         """The time between two starts, rounded up so that the rate is never exceeded."""
+        # `-(-a // b)` divides and rounds up.
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:

@@ -62,6 +62,7 @@ class FailureBody(NamedTuple):
         return cls(AttemptError.decode(error), *others)
 
     def encode(self) -> list[Any]:
+        """Return the wire form."""
         body = [list(self.error), self.is_permanent, self.retry_after_ms]
         if self.is_shared:
             return [*body, self.is_unmet, list(self.facts or FailureFacts()), True]
@@ -111,6 +112,7 @@ class WaitBody(NamedTuple):
         return cls(list(map(tuple, awaited)), *others)
 
     def encode(self) -> list[Any]:
+        """Return the wire form."""
         body = [list(map(list, self.awaited)), self.until_ms, self.has_progressed]
         if self.signals is not None:
             return [*body, self.other_children or [], self.signals]
@@ -140,10 +142,12 @@ class LimitedBody(NamedTuple):
 
     @classmethod
     def decode(cls, body: Sequence[Any]) -> LimitedBody:
+        """Decode the wire form."""
         adopted, wait = body
         return cls(adopted, None if wait is None else WaitBody.decode(wait))
 
     def encode(self) -> list[Any]:
+        """Return the wire form."""
         return [self.adopted, None if self.wait is None else self.wait.encode()]
 
 
@@ -175,6 +179,7 @@ class Rejection(NamedTuple):
         return cls(*status[: len(cls._fields)])
 
     def encode(self) -> ReportStatus:
+        """Return the wire form."""
         return [int(self.reason), None if self.state is None else int(self.state)]
 
 

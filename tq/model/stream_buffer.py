@@ -37,6 +37,7 @@ class StreamEntry(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The approximate memory that the entry uses, in bytes: its message plus a fixed overhead."""
         return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(self.message)
 
 
@@ -71,7 +72,10 @@ class StreamBuffer:
             self._add(StreamEntry(EntryKind.PART, source.step_id, message))
 
     def _admit(self, source: Source) -> bool:
-        """Return whether to keep a part from this execution of a step. A newer execution adds a RESTART entry.
+        """Return whether to keep a part from this execution of a step. Parts from older executions are dropped.
+
+        The first part of a newer execution adds a RESTART entry, which tells listeners to discard the step's earlier
+        parts.
 
         The latest execution is tracked for at most STEPS_MAX steps. The oldest step is forgotten first.
         """

@@ -28,6 +28,7 @@ class Source(NamedTuple):
     step_id: bytes | None
 
     def encode(self) -> bytes:
+        """Pack the run's fencing token, the step's try number and its ID. ``_NO_STEP`` stands for a missing step ID."""
         return _LAYOUT.pack(self.fence, self.try_number, self.step_id or _NO_STEP)
 
     @classmethod

@@ -24,6 +24,7 @@ class LogTail(NamedTuple):
 
 
 def is_log(content_type: str) -> bool:
+    """Return whether a stored value with this content type is a log."""
     return content_type.startswith(LOG_TYPE_PREFIX)
 
 

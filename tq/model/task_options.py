@@ -186,6 +186,7 @@ class Field(NamedTuple):
 
     @property
     def wire_name(self) -> str:
+        """The option's name in the protocol. Durations and times are sent in milliseconds, so they end in ``_ms``."""
         return f"{self.name}_ms" if isinstance(self.form, (Duration, Timestamp)) else self.name
 
 

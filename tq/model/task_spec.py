@@ -76,6 +76,7 @@ def promise_id(queue: str, name: str, key: str) -> bytes:
     promise.
     """
     digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
+    # All other IDs that tq generates start with a timestamp, so the prefix sets these apart.
     return PROMISE_ID_PREFIX + digest.digest()
 
 
@@ -389,6 +390,7 @@ def check_retry(value: Any) -> Retry:
 
 
 def _check_unique(value: Any) -> tuple[str, int]:
+    """Return ``(key, during)``. ``during`` selects the states in which the task blocks duplicates."""
     if type(value) is not list or len(value) != 2:
         raise InvalidRequest.of("unique", value, "must be [key, during]")
     key, during = value
@@ -500,6 +502,7 @@ def _check_promise(value: Any) -> bool:
 
 
 def _check_id(value: Any) -> bytes:
+    """Validate ``kept_for``, the ID of another task. This task is kept until that one has finished."""
     if type(value) is not bytes or len(value) != limits.ID_BYTES:
         raise InvalidRequest.of("kept_for", value, f"must be {limits.ID_BYTES} bytes")
     return value
@@ -511,6 +514,7 @@ def _pack_key(value: tuple[str, Any]) -> Any:
 
 
 def _check_headers(value: Any) -> tuple[tuple[str, str], ...]:
+    """Validate a task's headers and their total size, and return them as sorted (name, value) pairs."""
     if type(value) is not dict:
         raise InvalidRequest.of("headers", value, "must be a map of strings to strings")
     size = 0
@@ -677,7 +681,10 @@ def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
 
 
 def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
-    """Return a spec's leading fields and its validated option values, as ``_check_options`` returns them."""
+    """Return a spec's leading fields and its validated option values, as ``_check_options`` returns them.
+
+    ``format_`` is the format of the log entry, which limits the allowed options. None allows all of them.
+    """
     leading_fields = _strip_json_option(raw)  # Empty unless the JSON content type seems to be the only option.
     if leading_fields:
         try:

@@ -27,6 +27,7 @@ def without_trace(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def spec_without_trace(spec: Spec) -> Spec:
+    """Return a task with the headers that ``without_trace`` keeps."""
     return spec._replace(headers=tuple(without_trace(dict(spec.headers)).items())) if spec.headers else spec
 
 
