@@ -72,11 +72,16 @@ class FrameReader:
         self._missing_bytes = 0
 
     def receive(self, data: bytes) -> None:
+        """Append bytes from the socket to the unread input, and discard the input that was already parsed."""
         self._data = self._data[self._offset :] + data if self._offset < len(self._data) else data
         self._offset = 0
 
     def next_frame(self) -> tuple[int, bytes] | None:
-        """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError."""
+        """Return the next frame's type and body, or None if more bytes are needed.
+
+        Raises ProtocolError for an invalid length.
+        """
+        # An earlier call received only part of a frame.
         if self._missing_bytes:
             return self._continue_frame()
         data, offset = self._data, self._offset
@@ -96,6 +101,7 @@ class FrameReader:
         if end <= len(data):
             self._offset = end
             return type_, data[offset + HEADER_BYTES : end]
+        # The body is incomplete. Keep what has arrived, for `_continue_frame` to complete.
         self._buffer(memoryview(data)[offset + HEADER_BYTES :])
         self._body_type = type_
         self._missing_bytes = end - len(data)

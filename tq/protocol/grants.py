@@ -39,6 +39,7 @@ class InputsPage(NamedTuple):
 
     @classmethod
     def decode(cls, row: Sequence[Any]) -> InputsPage:
+        """Decode the ``inputs`` field of a grant."""
         return cls(*row[: len(cls._fields)])
 
 
@@ -52,6 +53,7 @@ class StepLogPage(NamedTuple):
 
     @classmethod
     def decode(cls, row: Sequence[Any]) -> StepLogPage:
+        """Decode the ``step_log`` field of a grant."""
         return cls(*row[: len(cls._fields)])
 
 
@@ -59,4 +61,5 @@ _GRANT_FIELD_COUNT: Final = len(GrantRow._fields)
 
 
 def decode_grants(rows: list[Any]) -> list[GrantRow]:
+    """Decode the grants of a claim's reply."""
     return [GrantRow(*row[:_GRANT_FIELD_COUNT]) for row in rows]

@@ -77,7 +77,7 @@ def estimate_size(item: OutcomeItem) -> int:
         return ITEM_BYTES
     if outcome in (COMPLETE, CONTINUE):
         return ITEM_BYTES + len(body[COMPLETE_RESULT])
-    # The body is only an ID and a parameter name.
+    # The task has returned another task as its result. The body is only an ID and a parameter name.
     if outcome == FOLLOW:
         return 2 * ITEM_BYTES
     if outcome == PAUSE:
